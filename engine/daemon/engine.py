@@ -49,6 +49,7 @@ from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.interfaces import EventLog
 from engine.eventlog.salvage import ReadOnlyLog, salvage
+from engine.eventlog.sqlite import translated
 from engine.eventlog.steady_time import SteadyTime
 from engine.eventlog.store import StateStore
 from engine.eventlog.vault import Vault
@@ -344,7 +345,8 @@ class Engine:
         async with AsyncExitStack() as stack:
             await trio.to_thread.run_sync(require_room, root / "views-events.db")
             feed = FeedStore(root / "views-events.db")
-            await trio.to_thread.run_sync(feed.open)
+            with translated("open views-events.db"):
+                await trio.to_thread.run_sync(feed.open)
             stack.callback(feed.close)
             views = Views.empty(EventsFeed(feed), self._host_profile.platform)
             vault = await stack.enter_async_context(Vault(root / "keys.db", self._entropy).running())

@@ -32,7 +32,7 @@ from engine.eventlog.derived.view_store import Head, SavedState
 from engine.eventlog.disk_space import is_full, require_room
 from engine.eventlog.mapper import EventMapper, Stored, to_notifications
 from engine.eventlog.pump import Pump
-from engine.eventlog.sqlite import create_private
+from engine.eventlog.sqlite import create_private, translated
 from engine.eventlog.upcasters import UPCASTERS, Upcasters
 from engine.eventlog.write.committer import Committer, LocalCommitter
 from engine.eventlog.write.housekeeper import Housekeeper
@@ -171,7 +171,7 @@ class Application:
         require_room(self._path)
         create_private(self._path)
         prepare_wal_index(self._path)
-        with damage_reported():
+        with translated("open the log"), damage_reported():
             self._store = LogStore(self._path, self._mapper, self._storage.recorder)
             self._cleanup.callback(self._store.close)
             self._recorder = self._store.log_recorder

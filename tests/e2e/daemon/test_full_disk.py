@@ -195,6 +195,19 @@ def test_an_engine_that_was_stopped_starts_on_a_full_disk_or_says_why_not(small:
     assert engine.replay("verify").returncode == 0
 
 
+def test_a_start_says_so_if_the_disk_fills_while_an_index_is_created(small: tuple[Engine, Disk]) -> None:
+    engine, disk = small
+    engine.stop()
+    (disk.root / "reserve").unlink()
+    (disk.root / "views-events.db").unlink()
+    (disk.root / "views-events.db-shm").write_bytes(b"\0")  # The check for room passes, as if there still were some.
+    disk.fill()
+    with pytest.raises(AssertionError, match="no space left on device") as refusal:
+        engine.start()
+    engine.process = None
+    assert "Traceback" not in str(refusal.value)
+
+
 def test_the_container_that_filled_the_disk_is_named_and_its_space_can_be_freed(
     small: tuple[Engine, Disk], tmp_path: Path
 ) -> None:
