@@ -200,7 +200,7 @@ class Reactors:
         self.host_checks = HostChecks(store, parts.storage, parts.devices, drivers.process_table, drivers.snapshots)
         files = FileChecks(store, drivers.blobs, drivers.layers, drivers.volumes, drivers.kept_files, self.placements)
         self.undo_operations = UndoOperations(
-            store, settings, self.images, self.network_planning, self._kept_files.files_lock, files, self.host_checks
+            store, settings, self.images, self.network_planning, self._kept_files, files, self.host_checks
         )
 
     def _create_swarm_and_builder(self, describe_node: Callable[[], NodeDescription], loaders: Loaders) -> None:

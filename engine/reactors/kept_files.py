@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import trio
@@ -77,6 +78,7 @@ class KeptFileReactor:
         self._kept = store.views.kept
         self._changed = Notifier()
         self._discard_requested = Notifier()
+        self._holds: Counter[str] = Counter()
         self.files_lock = trio.Lock()
         self.cancel_scope = trio.CancelScope()
 
@@ -93,6 +95,23 @@ class KeptFileReactor:
         self._changed.notify()
         if isinstance(recorded.event, KeptDiscardRequested):
             self._discard_requested.notify()
+
+    @contextmanager
+    def holding(self, records: Iterable[KeptState]) -> Iterator[None]:
+        """Exempt records from all limits while their restore is prepared, which can itself take time and space."""
+        counts = Counter(str(record.kept_id) for record in records)
+        self._holds += counts
+        try:
+            yield
+        finally:
+            self._holds -= counts
+
+    @property
+    def held_ids(self) -> frozenset[str]:
+        return frozenset(self._holds)
+
+    def without_held(self, records: Iterable[KeptState]) -> list[KeptState]:
+        return [record for record in records if record.kept_id not in self._holds]
 
     async def disk(self, folder: DataFolder) -> DiskSpace:
         """Return the space of a folder's file system. Raises DriverError, also if its disk is missing."""

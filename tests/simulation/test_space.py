@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.system.disk import FreeingStep, SpaceFreed
+from engine.config.disk import DiskConfig
 from engine.drivers.interfaces.storage import RotatedFile
 from tests.simulation.checkers import history
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
@@ -85,6 +86,27 @@ def test_only_the_missing_space_is_freed_and_removed_volumes_are_deleted_last(tm
         await world.ask("POST", "/undo/restore", status=200)
 
     play(tmp_path, story, CONFIG)
+
+
+@pytest.mark.parametrize("config", [DiskConfig(), DiskConfig(keep_free="1MB")], ids=["min-free", "keep-free"])
+def test_a_volume_stays_while_its_undo_pulls_an_image(tmp_path: Path, config: DiskConfig) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "app")
+        await world.ask("POST", "/volumes/create", {"Name": "data"}, status=201)
+        await world.ask("DELETE", "/volumes/data", status=204)
+        await world.ask("POST", '/images/prune?filters={"dangling":["false"]}', status=200)
+        await trio.sleep(10)
+        go_on = world.hold("ingest blob")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/undo/restore")
+            await trio.sleep(1)
+            leave_free(world.machine, KEEP_FREE_BYTES - 1)
+            await trio.sleep(20)
+            assert not world.machine.volumes
+            go_on.set()
+        assert (list(world.machine.volumes), await pulled(world)) == (["data"], {"app"})
+
+    play(tmp_path, story, config)
 
 
 def test_an_image_stays_while_a_container_is_created_from_it(tmp_path: Path) -> None:

@@ -186,7 +186,7 @@ class SpaceReclaimer:
     async def _discard_kept(self, needed_bytes: int, _cause: Cause, *, only_replaceable: bool) -> Freed:
         views = self._store.views
         disks = await self._kept_files.disks()
-        records = limits.on_file_system(evictable(views), disks, "")
+        records = limits.on_file_system(self._kept_files.without_held(evictable(views)), disks, "")
         sizes = limits.sizes_of(views.kept.listed(), views.images)
         candidates = [
             record for record in limits.eviction_order(records) if limits.is_replaceable(record) or not only_replaceable

@@ -43,7 +43,7 @@ from engine.planning.undo.subnets import with_free_subnets
 from engine.planning.undo.successors import successors_of, superseded
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.reactor import ImageReactor
-from engine.reactors.kept_files import is_being_removed, wait_until_discarded
+from engine.reactors.kept_files import KeptFileReactor, is_being_removed, wait_until_discarded
 from engine.reactors.network.planning import NetworkPlanning
 from engine.reactors.settings import LiveSettings
 
@@ -77,11 +77,7 @@ class _Replacement(NamedTuple):
 
 
 class UndoOperations:
-    """`docker undo`. Methods raise Rejected, and DriverError if the disk or a registry fails.
-
-    Args:
-        files_lock: Held while kept files are deleted before that is in the log.
-    """
+    """`docker undo`. Methods raise Rejected, and DriverError if the disk or a registry fails."""
 
     def __init__(
         self,
@@ -89,7 +85,7 @@ class UndoOperations:
         settings: LiveSettings,
         images: ImageReactor,
         networks: NetworkPlanning,
-        files_lock: trio.Lock,
+        kept_files: KeptFileReactor,
         files: FileChecks,
         host: HostChecks,
     ) -> None:
@@ -97,7 +93,7 @@ class UndoOperations:
         self._settings = settings
         self._images = images
         self._networks = networks
-        self._files_lock = files_lock
+        self._kept_files = kept_files
         self._files = files
         self._host = host
 
@@ -149,7 +145,10 @@ class UndoOperations:
         if remover is None:
             pulls = await self._restore(selection, cause, credentials, dry_run=dry_run)
         else:
-            selection, replaced, pulls = await self._replace(selection, remover, cause, credentials, dry_run=dry_run)
+            with self._kept_files.holding(records):
+                selection, replaced, pulls = await self._replace(
+                    selection, remover, cause, credentials, dry_run=dry_run
+                )
             users = (record.removed for record in selection.records[len(records) :] if record.removed.was_running)
             warnings += [f"{user} uses a replaced volume or network, so it is restarted" for user in users]
         if dry_run:
@@ -282,28 +281,29 @@ class UndoOperations:
         """
         records = selection.records
         self._check_removals_are_complete(records)
-        async with self._images.holds.hold() as hold:
-            pulls = await self._files.images_to_pull(records, hold)
-            await self._files.check(records, pulls)
-            await self._host.check_ports(records, self._rehearse(records, cause, after))
-            if dry_run:
-                return pulls
-            pulled: list[ImageID] = []
-            try:
-                for record in pulls:
-                    pulled.append(await self._pull(record, cause, credentials))
-                    await self._pull_other_manifests(record, records, cause, credentials)
-                await self._append(selection, cause)
-            except BaseException:
-                with trio.CancelScope(shield=True):
-                    await self._remove_pulled(pulled, records, cause)
-                raise
+        with self._kept_files.holding(records):
+            async with self._images.holds.hold() as hold:
+                pulls = await self._files.images_to_pull(records, hold)
+                await self._files.check(records, pulls)
+                await self._host.check_ports(records, self._rehearse(records, cause, after))
+                if dry_run:
+                    return pulls
+                pulled: list[ImageID] = []
+                try:
+                    for record in pulls:
+                        pulled.append(await self._pull(record, cause, credentials))
+                        await self._pull_other_manifests(record, records, cause, credentials)
+                    await self._append(selection, cause)
+                except BaseException:
+                    with trio.CancelScope(shield=True):
+                        await self._remove_pulled(pulled, records, cause)
+                    raise
         return pulls
 
     async def _append(self, selection: Selection, cause: Cause) -> None:
         store = self._store
         forgotten = [DiscardKept(kept_id=record.kept_id, reason=record.lost, forget=True) for record in selection.lost]
-        async with self._files_lock:
+        async with self._kept_files.files_lock:
             await self._files.check(selection.records, ())
             async with self._networks.subnet_lock, self._images.registrar.names_lock:
                 self._rehearse(selection.records, cause)

@@ -173,7 +173,7 @@ class UndoWorkflow:
             free_bytes = sum({disk.file_system: disk.free for disk in disks.values()}.values())
             if trio.current_time() >= due_at or (any(shortage) and free_bytes < due_below_bytes):
                 expiry_ns = limits.next_expiry(self._kept, self._config, self._store.steady_clock.now_ns())
-                inputs = (self._store.log.position, expiry_ns, shortage)
+                inputs = (self._store.log.position, expiry_ns, shortage, self._files.held_ids)
                 if inputs != applied:
                     is_done = await log_failure(partial(self._apply_limits, disks), "cannot apply the limits of undo")
                     applied = inputs if is_done else None
@@ -189,7 +189,8 @@ class UndoWorkflow:
                 await self._discard_and_settle(discards, disks)
         await trio.lowlevel.checkpoint()  # Both halves look at every record.
         now_ns = store.steady_clock.now_ns()
-        if expired := limits.over_time_or_number(expirable(store.views, now_ns), self._config, now_ns):
+        records = self._files.without_held(expirable(store.views, now_ns))
+        if expired := limits.over_time_or_number(records, self._config, now_ns):
             await store.execute_in_batches(expired, CAUSE)
 
     async def _discard_and_settle(self, discards: Sequence[DiscardKept], before: limits.Disks) -> None:
@@ -210,6 +211,5 @@ class UndoWorkflow:
 
     def _over_space(self, disks: limits.Disks) -> list[DiscardKept]:
         views = self._store.views
-        return limits.over_any_space(
-            evictable(views), limits.sizes_of(views.kept.listed(), views.images), self._config, disks
-        )
+        records = self._files.without_held(evictable(views))
+        return limits.over_any_space(records, limits.sizes_of(views.kept.listed(), views.images), self._config, disks)
