@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import trio
@@ -125,6 +126,11 @@ class KeptFileReactor:
             with suppress(DriverError):
                 disks[kind] = await self.disk(folder)
         return disks
+
+    async def delete_leftovers(self) -> DiskSpace:
+        """Like `empty_trash`, but also delete what failed pulls have left. Both go before any data does."""
+        await log_failure(partial(self._images.prune, "a shortage of space"), "cannot delete unused content")
+        return await self.empty_trash()
 
     async def empty_trash(self) -> DiskSpace:
         """Delete what is in the trash, as far as that is possible, and return the disk's space afterwards."""

@@ -109,6 +109,33 @@ def test_a_volume_stays_while_its_undo_pulls_an_image(tmp_path: Path, config: Di
     play(tmp_path, story, config)
 
 
+@pytest.mark.parametrize(
+    ("config", "limit_bytes"),
+    [(DiskConfig(), FREE_BYTES * 2 * 15 // 100), (DiskConfig(keep_free="1MB"), KEEP_FREE_BYTES)],
+    ids=["min-free", "keep-free"],
+)
+def test_the_content_of_a_failed_pull_is_deleted_before_a_removed_volume(
+    tmp_path: Path, config: DiskConfig, limit_bytes: int
+) -> None:
+    async def story(world: World) -> None:
+        await world.ask("POST", "/volumes/create", {"Name": "data"}, status=201)
+        await world.ask("DELETE", "/volumes/data", status=204)
+        used_bytes = world.machine.used_bytes
+        world.hold("ingest blob", after=True, calls_before=1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pull, world, "app")
+            await trio.sleep(10)
+            nursery.cancel_scope.cancel()
+        world.lives.die()
+        await trio.sleep(60)
+        assert world.machine.used_bytes > used_bytes
+        leave_free(world.machine, limit_bytes - 1)
+        await trio.sleep(60)
+        await world.ask("POST", "/undo/restore", status=200)
+
+    play(tmp_path, story, config)
+
+
 def test_an_image_stays_while_a_container_is_created_from_it(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await pull(world, "wanted", "unused")

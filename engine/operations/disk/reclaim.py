@@ -119,7 +119,7 @@ class SpaceReclaimer:
     async def _reclaim(self) -> DiskSpace:
         """Take the first step that frees something, until enough is free or no step does. Return the disk then."""
         cause = Cause(actor=f"reactor:{REACTOR}", correlation=f"disk-{self._store.entropy.hex_id()[:12]}")
-        disk = await self._kept_files.empty_trash()
+        disk = await self._kept_files.delete_leftovers()
         steps = list(FreeingStep)
         drained: set[FreeingStep] = set()
         while steps and (needed_bytes := plans.missing_bytes(self._config.keep_free, disk)):

@@ -184,7 +184,7 @@ class UndoWorkflow:
         """Discard what is over a limit."""
         store = self._store
         if self._over_space(disks):
-            await self._files.empty_trash()  # That may free enough.
+            await self._files.delete_leftovers()  # That may free enough.
             while discards := self._over_space(disks := await self._files.disks()):
                 await self._discard_and_settle(discards, disks)
         await trio.lowlevel.checkpoint()  # Both halves look at every record.

@@ -132,9 +132,9 @@ class ImageReactor:
             await nursery.start(self._collector.run)
             task_status.started()
 
-    async def prune(self) -> int:
+    async def prune(self, occasion: str = "a prune") -> int:
         """Discard unused content, including that of failed pulls. Return the number of blobs and layers."""
-        return await self._collector.prune()
+        return await self._collector.prune(occasion)
 
     async def collect_unused(self) -> int:
         """Discard unused content without a lease. Return the number of blobs and layers."""

@@ -111,10 +111,10 @@ class ContentCollector:
         if await self._release("the transfer was not retried", until_ns=now_ns):
             await self.collect("a lease has expired")
 
-    async def prune(self) -> int:
-        """For a prune: release all leases, and collect."""
-        await self._release("released by a prune")
-        return await self.collect("a prune")
+    async def prune(self, occasion: str) -> int:
+        """Release all leases, and collect. The occasion is recorded for users."""
+        await self._release(f"released by {occasion}")
+        return await self.collect(occasion)
 
     async def collect(self, occasion: str, given_up: Collection[str] = ()) -> int:
         """Discard unused content, and return the number of blobs and layers.
