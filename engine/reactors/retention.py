@@ -46,6 +46,13 @@ class RetentionPolicy:
         """Return how much space the kept files on the disk of the volumes may take. Raises DriverError."""
         return limit_bytes(self.config.max_size, (await self.disk_of_volumes()).total)
 
+    async def has_room_after_pulls(self, kind: ObjectKind, pulled_bytes: int) -> bool:
+        """Return whether files of this kind are still kept once images have taken more space. Raises DriverError."""
+        disk = await self._files.poll_disk(limits.FOLDERS[kind])
+        if disk.file_system != (await self._files.poll_disk(DataFolder.LAYERS)).file_system:
+            return True
+        return disk.free - pulled_bytes >= limit_bytes(self.min_free, disk.total)
+
     async def terms_for(self, cause: Cause, removed: ObjectKey | None = None) -> keeping.Terms | None:
         """Return the terms for one object; None if undo is turned off, or if an orchestrator removes it.
 

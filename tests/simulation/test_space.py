@@ -13,7 +13,7 @@ from engine.aggregates.system.disk import FreeingStep, SpaceFreed
 from engine.config.disk import DiskConfig
 from engine.drivers.interfaces.storage import RotatedFile
 from tests.simulation.checkers import history
-from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
+from tests.simulation.drivers.storage import FREE_BYTES, IMAGE_BYTES, REGISTRY
 from tests.simulation.explanations import explained, listed_failures
 from tests.simulation.lives import IMAGE
 from tests.simulation.space import CONFIG, KEEP_FREE_BYTES, add_rotated_file, leave_free
@@ -134,6 +134,23 @@ def test_the_content_of_a_failed_pull_is_deleted_before_a_removed_volume(
         await world.ask("POST", "/undo/restore", status=200)
 
     play(tmp_path, story, config)
+
+
+def test_a_volume_is_not_replaced_if_the_pulls_would_leave_no_room_to_keep_it(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "app")
+        await world.ask("POST", "/volumes/create", {"Name": "data"}, status=201)
+        await world.ask("DELETE", "/volumes/data", status=204)
+        await world.ask("POST", '/images/prune?filters={"dangling":["false"]}', status=200)
+        await world.ask("POST", "/volumes/create", {"Name": "data"}, status=201)
+        await trio.sleep(10)
+        leave_free(world.machine, KEEP_FREE_BYTES + IMAGE_BYTES // 2)
+        refusal = await world.ask("POST", "/undo/restore?replace=1", status=409)
+        assert "cannot replace volume data" in refusal.json["message"]
+        leave_free(world.machine, KEEP_FREE_BYTES + 2 * IMAGE_BYTES)
+        await world.ask("POST", "/undo/restore?replace=1", status=200)
+
+    play(tmp_path, story, DiskConfig(keep_free="1MB"))
 
 
 def test_an_image_stays_while_a_container_is_created_from_it(tmp_path: Path) -> None:

@@ -246,6 +246,7 @@ class UndoOperations:
             return replace(selection, records=(*selection.records, *(r for r in records if r.removed.key in user_ids)))
 
         pulls = await self._restore(with_users(removed), cause, credentials, dry_run=True, after=removal)
+        await remover.check_room(replaced, pulls)
         if dry_run:
             return _Replacement(with_users(removed), replaced, pulls)
         earlier_ids = set(store.views.kept.keys())

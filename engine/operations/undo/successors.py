@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.kept import ObjectKind
+from engine.aggregates.kept import KeptState, ObjectKind
 from engine.aggregates.values.ids import KeptID
 from engine.eventlog.store import StateStore
 from engine.lib.gocompat.units import human_size
@@ -16,6 +16,7 @@ from engine.operations.container.prune import ContainerPruner
 from engine.operations.disk_usage import Sizes
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.volume.lifecycle import VolumeOperations
+from engine.planning.undo import limits
 from engine.planning.undo.keeping import Terms
 from engine.planning.undo.successors import Successors, check_kept, not_kept, removal_of, untagging
 from engine.reactors.retention import RetentionPolicy
@@ -64,6 +65,16 @@ class SuccessorRemover:
             volumes = " and ".join(f"volume {name}" for name in sizes)
             raise not_kept(f"{volumes} ({human_size(size)})", f"kept files may take at most {max_size} of the disk")
         return commands
+
+    async def check_room(self, replaced: Sequence[KeptState], pulls: Sequence[KeptState]) -> None:
+        """Raise Rejected if the images that the undo pulls would push the replaced objects out of undo."""
+        if not pulls:
+            return
+        size = limits.bytes_to_pull(pulls, self._store.views.images)
+        for record in filter(limits.has_data, replaced):
+            if not await self._retention.has_room_after_pulls(record.removed.kind, size):
+                shortage = f"less than {self._retention.min_free} of the disk would be free"
+                raise not_kept(str(record.removed), f"after the pull of {human_size(size)} of images, {shortage}")
 
     async def remove(self, successors: Successors, cause: Cause) -> None:
         """Stop the containers, and then remove everything, as one command of the user."""

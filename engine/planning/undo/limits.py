@@ -67,6 +67,13 @@ def sizes_of(records: Sequence[KeptState], images: Images) -> Sizes:
     return sizes
 
 
+def bytes_to_pull(records: Iterable[KeptState], images: Images) -> int:
+    """Return the space that the pulls of removed images take, without the layers that present images have."""
+    added = [record.removed.image.added for record in records if record.removed.image is not None]
+    layers = {layer.chain_id: layer for image in added for layer in image.layers if layer.chain_id not in images.layers}
+    return sum(image.config.size for image in added) + sum(layer.size + layer.blob.size for layer in layers.values())
+
+
 def has_files(record: KeptState) -> bool:
     removed = record.removed
     return record.is_intact and any(part is not None for part in (removed.container, removed.volume, record.held_image))
