@@ -204,6 +204,14 @@ async def test_a_bridge_that_the_user_made_is_used_and_never_deleted(world: Worl
     assert "mine" in link_names()
 
 
+async def test_the_host_keeps_ipv6_on_a_bridge_that_the_user_made(world: World) -> None:
+    os.system("ip link add lan up type bridge; ip address add fd00:9::2/64 dev lan nodad")
+    namespaces.write_sysctls({"net.ipv6.conf.lan.accept_ra": "2"})
+    await world.network(18, options={"com.docker.network.bridge.name": "lan"})
+    assert "fd00:9::2/64" in await world.networking.networks.addresses_of("lan")
+    assert Path("/proc/sys/net/ipv6/conf/lan/accept_ra").read_text() == "2\n"
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

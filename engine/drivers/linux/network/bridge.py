@@ -351,6 +351,9 @@ class LinuxNetworks:
         using the opposite direction, so it is off without a firewall. `accept_ra` is off, because a container that
         advertises itself as a router must not become the host's (CVE-2020-13401). `accept_dad` is off, because the
         host cannot look for the receiver of a forwarded packet while the bridge's link-local address is tentative.
+
+        An administrator's bridge may be the host's uplink, so it keeps its IPv6 addresses and its routers. As in moby,
+        only that of the default network stops accepting advertisements.
         """
         name = bridge.name.replace(".", "/")
         settings = {f"net.ipv4.conf.{name}.route_localnet": "1" if self._kernel.options.firewall else "0"}
@@ -359,9 +362,13 @@ class LinuxNetworks:
         # An interface with an MTU below 1280 has neither IPv6 nor settings for it.
         if os.path.isdir(f"/proc/sys/net/ipv6/conf/{bridge.name}"):
             used = has_ipv6 and gateway_mode(spec, 6) != "isolated"
-            settings[f"net.ipv6.conf.{name}.accept_ra"] = "0"
-            settings[f"net.ipv6.conf.{name}.accept_dad"] = "0"
-            if used or not (spec.name == GATEWAY_NETWORK and bridge.up):  # The routing mesh may be using it.
+            is_own = marks.mark_of(bridge) is not None
+            may_serve_mesh = spec.name == GATEWAY_NETWORK and bridge.up
+            if is_own or spec.name == "bridge":
+                settings[f"net.ipv6.conf.{name}.accept_ra"] = "0"
+            if used or is_own:
+                settings[f"net.ipv6.conf.{name}.accept_dad"] = "0"
+            if used or (is_own and not may_serve_mesh):
                 settings[f"net.ipv6.conf.{name}.disable_ipv6"] = "0" if used else "1"
         return settings
 
