@@ -136,8 +136,7 @@ def other_binds(containers: Containers, dockers: Iterable[DockerObject]) -> Iter
             continue
         points = each.record.get("MountPoints") or {}
         for mount in containers[each.name].get("Mounts") or ():
-            point = points.get(mount["Destination"], {})
-            former = (point.get("Spec") or {}).get("Source") or point.get("Source") or ""
+            former = points.get(mount["Destination"], {}).get("Source") or ""
             if mount["Type"] == "bind" and posixpath.normpath(mount["Source"]) != posixpath.normpath(former):
                 yield f"container {each.name} binds {mount['Source']} by now, and Docker starts it without that"
         differing = _subpaths(containers[each.name]) ^ _subpaths(each.record)

@@ -189,7 +189,7 @@ def container_body(
         network_ids: The ids of the engine's networks by name.
         addresses: The addresses that the container had while it ran, by the name of the network.
     """
-    config = dict(record["Config"])
+    config: Document = record["Config"] | _edited_command(record)
     state = record["State"]
     dropped = inherited_instructions(record, image)
     config["Labels"] = {name: value for name, value in (config.get("Labels") or {}).items() if name not in dropped}
@@ -221,9 +221,21 @@ def container_body(
     }
 
 
+def _edited_command(record: Document) -> Document:
+    """Return `Entrypoint` and `Cmd` if they are not what dockerd runs. It reads them only to create a container."""
+    command = [record["Path"], *(record["Args"] or ())]
+    entrypoint = record["Config"].get("Entrypoint") or []
+    if command == [*entrypoint, *(record["Config"].get("Cmd") or ())]:
+        return {}
+    if command[: len(entrypoint)] != entrypoint:
+        entrypoint = command[:1]
+    return {"Entrypoint": entrypoint, "Cmd": command[len(entrypoint) :]}
+
+
 def _mounts(record: Document) -> Iterator[Document]:
     """Yield a container's mounts with the fields of `MountPoint`."""
-    for destination, point in (record.get("MountPoints") or {}).items():
+    for path, point in (record.get("MountPoints") or {}).items():
+        destination = point.get("Destination") or path
         spec = point.get("Spec") or {}
         # For `Binds: ["/data"]`, some versions record only the path of the anonymous volume.
         kind = point.get("Type") or spec.get("Type") or "volume"
@@ -234,7 +246,7 @@ def _mounts(record: Document) -> Iterator[Document]:
             driver = point["Driver"] or "local"
             yield mount | {"name": name, "driver": driver, "anonymous": not spec.get("Source"), "subpath": subpath}
         elif kind != "tmpfs":
-            source = spec.get("Source") or point["Source"]
+            source = point["Source"] if kind == "bind" else spec["Source"]
             creates = not point.get("SkipMountpointCreation")
             yield mount | {"source": source, "propagation": point.get("Propagation", ""), "create_source": creates}
 

@@ -257,3 +257,28 @@ def test_copied_files_do_not_inherit_the_acl_of_their_new_place(move: Move) -> N
     os.setxattr(move.engine.data_root, "system.posix_acl_default", acl)
     move.run("import-docker")
     assert "system.posix_acl_access" not in os.listxattr(move.engine.data_root / "volumes/data/_data/secret")
+
+
+def test_a_container_whose_record_was_edited_runs_as_in_docker(move: Move, tmp_path: Path) -> None:
+    docker = move.docker
+    for name in ("former", "present"):
+        mounts = (f"-v{name}:/volume", f"-v{tmp_path / name}:/bind")
+        docker.cli("run", "--rm", "--net=none", *mounts, "busybox", "touch", f"/volume/{name}", f"/bind/{name}")
+    mounts = ("-vformer:/volume", *(f"-v{tmp_path}/former:/{name}" for name in ("bind", "removed", "locked")))
+    container_id = docker.out("create", "--name=app", "--net=none", *mounts, "busybox", "sh", "-c", "echo former")
+    docker.stop()
+    file = move.root / "containers" / container_id / "config.v2.json"
+    record = json.loads(file.read_text())
+    record["Args"][1] = "touch /locked/new; echo /volume/* /bind/* /removed/* /locked/*"
+    points = record["MountPoints"]
+    points["/volume"]["Name"] = "present"
+    points["/bind"]["Source"] = f"{tmp_path}/present"
+    points["/locked"]["RW"] = False
+    del points["/removed"]
+    file.write_text(json.dumps(record))
+    docker.start()
+    in_docker = docker.out("start", "-a", "app")
+    move.run("import-docker")
+    assert (
+        move.engine.out("start", "-a", "app") == in_docker == "/volume/present /bind/present /removed/* /locked/former"
+    )
