@@ -12,6 +12,7 @@ from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.dependencies import Need
 from engine.cli.migration.client import parse_response, say
 from engine.cli.migration.docker_root import Document
+from engine.cli.migration.records import by_absolute_path
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S, ConfigError
 
 Containers = Mapping[str, Document]
@@ -33,7 +34,8 @@ def running(containers: Containers) -> list[str]:
 
 
 def volume_mounts(container: Document) -> dict[str, str]:
-    return {each["Destination"]: each["Name"] for each in container.get("Mounts") or () if each["Type"] == "volume"}
+    mounts = by_absolute_path({each["Destination"]: each for each in container.get("Mounts") or ()})
+    return {path: each["Name"] for path, each in mounts.items() if each["Type"] == "volume"}
 
 
 def addresses(container: Document) -> dict[str, list[str]]:

@@ -232,10 +232,16 @@ def _edited_command(record: Document) -> Document:
     return {"Entrypoint": entrypoint, "Cmd": command[len(entrypoint) :]}
 
 
+def by_absolute_path(mounts: Mapping[str, Document]) -> dict[str, Document]:
+    """Return the mounts that a container sees. dockerd records `VOLUME data` as it is, and covers it with `/data`."""
+    relative_first = sorted(mounts, key=posixpath.isabs)
+    return {posixpath.normpath(posixpath.join("/", path)): mounts[path] for path in relative_first}
+
+
 def _mounts(record: Document) -> Iterator[Document]:
     """Yield a container's mounts with the fields of `MountPoint`."""
-    for path, point in (record.get("MountPoints") or {}).items():
-        destination = point.get("Destination") or path
+    points = {point.get("Destination") or path: point for path, point in (record.get("MountPoints") or {}).items()}
+    for destination, point in by_absolute_path(points).items():
         spec = point.get("Spec") or {}
         # For `Binds: ["/data"]`, some versions record only the path of the anonymous volume.
         kind = point.get("Type") or spec.get("Type") or "volume"

@@ -282,3 +282,15 @@ def test_a_container_whose_record_was_edited_runs_as_in_docker(move: Move, tmp_p
     assert (
         move.engine.out("start", "-a", "app") == in_docker == "/volume/present /bind/present /removed/* /locked/former"
     )
+
+
+def test_a_volume_with_a_relative_path_keeps_its_files(move: Move) -> None:
+    docker = move.docker
+    docker.cli("commit", "--change=VOLUME data", docker.out("create", "--net=none", "busybox"), "app:1")
+    script = "echo run >>/data/runs; cat /data/runs"
+    for name, *options in (("anonymous",), ("covered", "-vnamed:/data")):
+        docker.cli("run", f"--name={name}", "--net=none", *options, "app:1", "sh", "-c", script)
+    move.run("import-docker")
+    assert [move.engine.out("start", "-a", name) for name in ("anonymous", "covered")] == 2 * ["run\nrun"]
+    for name in ("anonymous", "covered"):
+        assert [each["Destination"] for each in move.engine.json(f"/containers/{name}/json")["Mounts"]] == ["/data"]
