@@ -195,8 +195,8 @@ class DockerRoot:
         records |= {key.decode(): json.loads(value) | {"Name": key.decode()} for key, value in stored.items()}
         records.pop(LOST_AND_FOUND, None)
         for name, record in records.items():
-            if not record.get("Options") and is_file(file := self.path / "volumes" / name / "opts.json"):
-                record["Options"] = _mount_options(file)  # dockerd mounts by this file, even without a record.
+            if record.get("Driver") in (None, "", "local"):
+                record["Options"] = _local_options(record, self.path / "volumes" / name / "opts.json")
         times = {folder.name: folder.lstat().st_ctime_ns for folder in folders}
         return [{**record, "CreatedAt": times.get(name) or time.time_ns()} for name, record in records.items()]
 
@@ -279,10 +279,14 @@ def _familiar(name: str) -> str:
     return name.removeprefix("docker.io/") if "/" in short else short
 
 
-def _mount_options(file: Path) -> dict[str, str] | None:
-    stored = json.loads(file.read_bytes()) or {}
+def _local_options(record: Document, file: Path) -> dict[str, str] | None:
+    """Return a volume's options. dockerd shows those of the record, but mounts by the file, which may be edited."""
+    stored = (json.loads(file.read_bytes()) if is_file(file) else None) or {}
     keys = {"type": "MountType", "o": "MountOpts", "device": "MountDevice"}
-    return {option: stored[key] for option, key in keys.items() if stored.get(key)} or None
+    others = {
+        option: value for option, value in (record.get("Options") or {}).items() if option not in keys or not value
+    }
+    return others | {option: stored[key] for option, key in keys.items() if stored.get(key)} or None
 
 
 def _config_and_manifest(config: bytes, tags: list[str], layers: list[str]) -> Iterator[bytes]:

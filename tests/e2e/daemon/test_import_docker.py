@@ -294,3 +294,21 @@ def test_a_volume_with_a_relative_path_keeps_its_files(move: Move) -> None:
     assert [move.engine.out("start", "-a", name) for name in ("anonymous", "covered")] == 2 * ["run\nrun"]
     for name in ("anonymous", "covered"):
         assert [each["Destination"] for each in move.engine.json(f"/containers/{name}/json")["Mounts"]] == ["/data"]
+
+
+def test_a_volume_whose_options_were_edited_has_the_same_files_as_in_docker(move: Move, tmp_path: Path) -> None:
+    docker = move.docker
+    for name in ("former", "present"):
+        (tmp_path / name / name).mkdir(parents=True)
+    for name in ("edited", "detached"):
+        docker.cli("volume", "create", "-otype=none", "-oo=bind", f"-odevice={tmp_path}/former", name)
+    docker.stop()
+    file = move.root / "volumes/edited/opts.json"
+    file.write_text(file.read_text().replace("/former", "/present"))
+    (move.root / "volumes/detached/opts.json").unlink()
+    (move.root / "volumes/detached/_data/own").touch()
+    docker.start()
+    listing = ("run", "--rm", "--net=none", "-vedited:/a", "-vdetached:/b", "busybox", "sh", "-c", "echo /a/* /b/*")
+    in_docker = docker.out(*listing)
+    move.run("import-docker")
+    assert move.engine.out(*listing) == in_docker == "/a/present /b/own"
