@@ -117,6 +117,20 @@ def test_following_each_refusal_loses_nothing_in_either_direction(layout: str) -
         assert (host.out(ENGINE), host.out(tables).split()) == ("Ishmael", 2 * ["rows", "newer"])
 
 
+def test_the_bridges_of_the_host_stay_and_those_of_docker_are_taken_over() -> None:
+    with running_host() as host:
+        host.out("""
+            for name in br-lan br-vms; do ip link add $name up type bridge; done
+            docker network create -d macvlan -o parent=br-lan lan
+            for name in vms mail; do docker network create -o com.docker.network.bridge.name=br-$name $name; done
+            docker run -d --init --network lan busybox sleep 9999; docker run -d --init busybox sleep 9999
+            ip tuntap add tap0 mode tap; ip link set tap0 master br-mail; ip route add 10.44.0.0/24 via 172.17.0.2""")
+        host.install(package(1))
+        lost = re.findall(r"bridge (\S+) is created again, without its (.*):", host.out("ishmaeld migrate --force"))
+        assert lost == [("br-mail", "interface tap0"), ("docker0", "route to 10.44.0.0/24")]
+        assert host.out("docker network rm vms mail >/dev/null; cd /sys/class/net; echo br-*") == "br-lan br-vms"
+
+
 def test_a_reader_that_drops_a_container_stops_nothing() -> None:
     with running_host() as host:
         host.out("docker run -d --init --name db busybox sleep 9999")

@@ -32,6 +32,7 @@ UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, EOFEr
 CHUNK_BYTES = 1 << 20
 LOST_AND_FOUND = "lost+found"
 """If `volumes` has a disk of its own, dockerd takes this folder for a volume."""
+_CREATED_BY_DOCKERD = 1
 _FILE = 1
 """The type of a tar-split entry that stands for a file's content. The others have the tar's own bytes."""
 
@@ -213,10 +214,18 @@ class DockerRoot:
 
     def networks(self) -> list[Document]:
         """Return dockerd's records, first those of configuration networks, because others refer to them."""
+        return sorted(self._network_records("network"), key=lambda record: not record.get("configOnly"))
+
+    def bridges(self) -> list[str]:
+        """Return the names of the bridges that dockerd has created, and would delete with their networks."""
+        records = self._network_records("bridge")
+        return [each["BridgeName"] for each in records if each.get("BridgeIfaceCreator") == _CREATED_BY_DOCKERD]
+
+    def _network_records(self, kind: str) -> list[Document]:
         entries = bolt.bucket((self.path / "network/files/local-kv.db").read_bytes(), b"libnetwork")
+        prefix = f"docker/network/v1.0/{kind}/".encode()
         # Each value begins with its version, in eight bytes.
-        values = (value[8:] for key, value in entries.items() if key.startswith(b"docker/network/v1.0/network/"))
-        return sorted(map(json.loads, values), key=lambda record: not record.get("configOnly"))
+        return [json.loads(value[8:]) for key, value in entries.items() if key.startswith(prefix) and key != prefix]
 
     def containers(self) -> list[Document]:
         """Return dockerd's records. One that is damaged, which dockerd skips too, has only an `Error` and its id."""

@@ -20,10 +20,11 @@ import httpx
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.cli.migration.client import connect, parse_response
 from engine.cli.migration.importer import Importer
-from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject
+from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject, network_body
 from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import bootstrap
@@ -54,7 +55,7 @@ async def try_import(
         ConfigError: The configuration does not work, or a network of the real engine could not stay.
     """
     staying = outlasting_stop(source)
-    async with _scratch_engine(config) as scratch:
+    async with _scratch_engine(config, _parent_interfaces(source)) as scratch:
         importer = Importer(dataclasses.replace(source, objects=staying), scratch, is_dry_run=True)
         importer.failed.update(failed)
         for each in staying:
@@ -80,8 +81,16 @@ def _is_deleted_by_stop(record: dict[str, dict[str, bool]]) -> bool:
     return "HostConfig" in record and record["HostConfig"]["AutoRemove"] and record["State"]["Running"]
 
 
+def _parent_interfaces(source: DockerObjects) -> set[str]:
+    """Return the host's interfaces that macvlan and ipvlan networks need. The parent `eth0.10` needs `eth0`."""
+    networks = (each.record for each in source.objects if each.kind is ObjectKind.NETWORK)
+    parents = {(network_body(record).get("Options") or {}).get("parent", "") for record in networks}
+    parents |= {name.rpartition(".")[0] for name in parents}
+    return parents.intersection(name for _, name in socket.if_nameindex())
+
+
 @contextlib.asynccontextmanager
-async def _scratch_engine(config: DaemonConfig) -> AsyncIterator[httpx.AsyncClient]:
+async def _scratch_engine(config: DaemonConfig, parents: set[str]) -> AsyncIterator[httpx.AsyncClient]:
     folder = Path(config.data_root, "dry-run")
     remove_path(folder)  # of a dry run that was killed
     await trio.Path(folder).mkdir()
@@ -102,7 +111,7 @@ async def _scratch_engine(config: DaemonConfig) -> AsyncIterator[httpx.AsyncClie
         )
     assert process.stdin is not None, "PIPE was requested"
     try:
-        await process.stdin.send_all(pickle.dumps((config, [name for _, name in socket.if_nameindex()])))
+        await process.stdin.send_all(pickle.dumps((config, parents)))
         async with connect(f"{folder}/socket") as client:
             while not await _answers(client):
                 if process.poll() is not None:
@@ -136,12 +145,10 @@ async def _serve(config: DaemonConfig) -> None:
 
 
 def _main() -> None:
-    config, interfaces = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the parent process
-    # macvlan and ipvlan networks need their parents.
-    parents = [name for name in interfaces if not name.startswith(("veth", "br-", config.default_bridge_name))]
+    config, parents = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the parent process
     with transport.open_socket(transport.ROUTE) as route:
         present = {link.name for link in links.all_links(route)}
-        for name in set(parents) - present:
+        for name in parents - present:
             transport.transact(route, [links.new_bridge(name)])
     try:
         trio.run(_serve, config)

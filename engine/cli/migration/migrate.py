@@ -230,6 +230,7 @@ class _Forward(_Migration):
             moving = sorted({*progress.containers, *containers.running(await containers.inspect_all(docker))})
             _check_movable(moving, plan.failed, await inspect(ishmael, _DEFAULT_NETWORK) if progress.settings else {})
             plan.warnings += await checks.losses(docker, progress.units)
+            plan.warnings += docker_leftovers.lost_with(source.bridges)
             await _compare_settings(plan, options.given(self._arguments, own), docker, ishmael)
         say(*(f"Note: {note}" for note in plan.notes))
         self._confirm([*progress.units, *moving], plan.warnings)
@@ -264,7 +265,7 @@ class _Forward(_Migration):
                 fingerprints=await volumes.fingerprints(self._launcher, self._data_root, status.volumes),
             )
             await report(ishmael, beginning)
-        progress.bridges = ["docker0", *(f"br-{each.id[:12]}" for each in objects if each.kind is ObjectKind.NETWORK)]
+        progress.bridges = sorted(confirmed.bridges | last.bridges)
         self._save(progress, Step.IMPORT)
 
     async def _import(self, progress: Progress, *, gives_up_failures: bool) -> None:

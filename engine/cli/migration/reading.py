@@ -55,6 +55,7 @@ def describe_root(fields: RootFields) -> Document:
             "parents": root.parents(),
             "volumes": root.volumes(),
             "networks": root.networks(),
+            "bridges": root.bridges(),
             "containers": containers,
         }
 

@@ -10,6 +10,7 @@ from types import NoneType
 
 import httpx
 
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.cli.migration import records, trees
 from engine.cli.migration.client import FAILURES, get, name_of, texts
@@ -38,6 +39,7 @@ class DockerObjects:
         default_network: The request that would create Docker's network `bridge`; {} if it has none.
         parents: The ids of the images that have children. Without a name or a container, they are only build cache.
         contested_tags: See `DockerRoot.contested_tags`.
+        created_bridges: See `DockerRoot.bridges`.
     """
 
     root: DockerRoot
@@ -46,6 +48,7 @@ class DockerObjects:
     default_network: Document
     parents: Collection[str] = ()
     contested_tags: Mapping[str, Mapping[str, str]] = dataclasses.field(default_factory=dict)
+    created_bridges: Collection[str] = ()
 
     @classmethod
     async def read(cls, root: DockerRoot, launcher: Launcher) -> DockerObjects:
@@ -54,9 +57,8 @@ class DockerObjects:
             found = await launcher.run(DESCRIBE_ROOT(**_fields(root)), trees=_trees(root))
             default = (records.network_body(each) for each in found["networks"] if each["name"] == "bridge")
             objects = records.objects_of(found, root.driver)
-            return cls(
-                root, launcher, objects, next(default, {}), set(found["parents"].values()), found["contested_tags"]
-            )
+            parents = set(found["parents"].values())
+            return cls(root, launcher, objects, next(default, {}), parents, found["contested_tags"], found["bridges"])
         except FAILURES as error:
             raise ConfigError(f"cannot read {root.path}: {error}") from error
 
@@ -74,6 +76,12 @@ class DockerObjects:
                 "not import. If containerd's image store is elsewhere, name it with --containerd-root"
             )
         return source
+
+    @property
+    def bridges(self) -> set[str]:
+        """The bridges that are Docker's, and not the administrator's. At a restart, dockerd forgets that of docker0."""
+        unnamed = (f"br-{each.id[:12]}" for each in self.objects if each.kind is ObjectKind.NETWORK)
+        return {"docker0", *unnamed, *self.created_bridges}
 
     @property
     def volume_trees(self) -> list[Path]:

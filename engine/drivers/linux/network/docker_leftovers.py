@@ -8,12 +8,26 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection
 
+from engine.drivers.linux.network.bridge import VETH
 from engine.drivers.linux.network.firewall import iptables
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network.route_table import RouteTable
 
 _TABLE = "docker-bridges"
 _JUMPS = (" -j DOCKER", " -j DOCKER-FORWARD", " -j DOCKER-ISOLATION-STAGE-1")
+
+
+def lost_with(bridges: Collection[str]) -> list[str]:
+    """Return a sentence for each route and interface that somebody else has added to one of Docker's bridges."""
+    with transport.open_socket(transport.ROUTE) as route:
+        host_links = links.all_links(route)
+    deleted = {link.index: link.name for link in host_links if link.name in bridges and not link.alias}
+    ports = (link for link in host_links if link.master in deleted and not VETH.fullmatch(link.name))
+    routes = (each for each in RouteTable.read().routes() if each.has_gateway and each.interface in deleted.values())
+    lost = [(deleted[link.master], f"interface {link.name}") for link in ports]
+    lost += [(each.interface, f"route to {each.destination}") for each in routes]
+    return [f"the bridge {name} is created again, without its {part}: add that afterwards" for name, part in lost]
 
 
 def delete_bridges(names: Collection[str]) -> None:
