@@ -16,6 +16,7 @@ from engine.lib.files import is_file
 from engine.lib.gocompat import regexp
 
 _NAMESPACE = b"v1", b"moby"
+_ATTESTATION = "vnd.docker.reference.type"
 
 
 class ContainerdRoot:
@@ -61,19 +62,26 @@ class ContainerdRoot:
 
     def config(self, image_id: str) -> dict[str, Any]:
         """Return the configuration of one platform of an image that has all its layers."""
-        pending = [image_id]
+        if (blob := self.complete_config(image_id)) is None:
+            raise ValueError("some of its layers are missing in containerd's store: pull it again in Ishmael")
+        return dict(json.loads(blob.read_bytes()))
+
+    def complete_config(self, digest: str) -> Path | None:
+        """Return the blob for `config`, if any. A pull may skip the blob of a layer that is unpacked already."""
+        pending = [digest]
         while pending:
             if is_file(blob := self._blob(pending.pop(0))):
                 document = json.loads(blob.read_bytes())
-                pending += [entry["digest"] for entry in document.get("manifests") or ()]
+                entries = document.get("manifests") or ()
+                pending += [each["digest"] for each in entries if _ATTESTATION not in (each.get("annotations") or ())]
                 parts = [
                     self._blob(each["digest"])
                     for each in (document.get("config"), *(document.get("layers") or ()))
                     if each
                 ]
                 if parts and all(map(is_file, parts)):
-                    return dict(json.loads(parts[0].read_bytes()))
-        raise ValueError("some of its layers are missing in containerd's store")
+                    return parts[0]
+        return None
 
     def layout(self, image_id: str, tags: list[str]) -> Iterator[tuple[str, bytes | Path]]:
         """Yield the files of an OCI layout. Platforms that were never pulled are missing in it."""

@@ -246,12 +246,18 @@ class DockerRoot:
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
 
+    def lacks_layers(self, container: Document) -> bool:
+        """Return whether containerd has some layers of a container's image only unpacked."""
+        manifest = (container.get("ImageManifest") or {}).get("digest") or container["Image"]
+        return bool(container["Driver"] == "overlayfs") and self._containerd.complete_config(manifest) is None
+
     def remains_of_image(self, container: Document) -> Document:
-        """For a container whose image is gone, return the `Image` that has the same manifest, or its `LowerDirs`."""
+        """For a container without a complete image, return the `Image` with the same manifest, or its `LowerDirs`."""
         if container["Driver"] != "overlayfs":
             links = self.upper_dir(container).with_name("lower").read_text().split(":")
             return {"LowerDirs": [str((self.path / "overlay2" / link).resolve(strict=True)) for link in links]}
-        if same := self._containerd.image_with((container.get("ImageManifest") or {}).get("digest", "")):
+        same = self._containerd.image_with((container.get("ImageManifest") or {}).get("digest", ""))
+        if same and not self.lacks_layers(container):
             return {"Image": same}
         _, *lowers = self._containerd.layer_dirs(container["ID"])
         return {"LowerDirs": [str(path.resolve(strict=True)) for path in lowers]}

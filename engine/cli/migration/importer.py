@@ -296,7 +296,7 @@ class Importer:
         has_instructions = any(name.startswith(PREFIX) for name in record["Config"].get("Labels") or ())
         if not layers or has_instructions:
             raise ValueError(
-                "Docker no longer has its image, which was removed or built again. Create the container again in Docker"
+                "Docker no longer has its image, or not all of its layers. Create the container again in Docker"
             )
         platform = record.get("ImagePlatform") or {}
         query = {"fromSrc": "-", "platform": "/".join(filter(None, map(platform.get, _PLATFORM_KEYS)))}
@@ -305,7 +305,9 @@ class Importer:
         ref = ObjectRef.image(made["status"])
         command = (await read_status(self._client)).recorded.unfinished
         await report(self._client, ReportImport(unfinished=command, added=texts([ref])))  # Giving up removes it.
-        self.notes.append(f"{container.ref} gets an image of its own with the same files, because Docker's is gone")
+        self.notes.append(
+            f"{container.ref} gets a new image with the same files, because Docker's is gone or incomplete"
+        )
         return await inspect(self._client, ref)
 
     async def _with_same_image(self, container: DockerObject, mount: Document) -> Document:

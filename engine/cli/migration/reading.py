@@ -45,7 +45,7 @@ def describe_root(fields: RootFields) -> Document:
         for container in containers:
             try:
                 container["UpperDir"] = str(root.upper_dir(container))
-                if container["Image"] not in images:
+                if container["Image"] not in images or root.lacks_layers(container):
                     container.update(root.remains_of_image(container))
             except UNREADABLE as error:
                 container.setdefault("Error", f"its files are missing: {error}")

@@ -152,7 +152,7 @@ def _container(record: Document, names: Mapping[str, str], images: Mapping[str, 
         names.get(name, name): each for name, each in (record["NetworkSettings"].get("Networks") or {}).items()
     }
     needs = [
-        *([images[record["Image"]].ref] if record["Image"] in images else ()),
+        *([images[record["Image"]].ref] if record["Image"] in images and "LowerDirs" not in record else ()),
         *(ObjectRef.volume(mount["name"]) for mount in _mounts(record) if mount["type"] == "volume"),
         *map(ObjectRef.network, endpoints),
         *map(ObjectRef.container, others),

@@ -36,7 +36,7 @@ from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.cli.migration.docker_root import DockerRoot
 from engine.cli.migration.docker_settings import DockerSettings
 from engine.cli.migration.places import Places
-from engine.cli.migration.reading import fingerprint
+from engine.cli.migration.reading import describe_root, fingerprint
 from engine.cli.migration.source import DockerObjects
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -725,3 +725,26 @@ def test_the_way_back_warns_of_a_container_with_another_subpath(former: str, war
 
     in_docker = records.DockerObject(ObjectKind.CONTAINER, "db", with_subpath(former))
     assert len(list(checks.other_binds(by_name(with_subpath("17")), [in_docker]))) == warnings
+
+
+@pytest.mark.parametrize("has_layer", [True, False])
+def test_a_container_does_not_need_an_image_whose_layer_containerd_has_only_unpacked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_layer: bool
+) -> None:
+    (blobs := tmp_path / "io.containerd.content.v1.content/blobs/sha256").mkdir(parents=True)
+
+    def stored(**document: object) -> dict[str, Any]:
+        name = f"{len(list(blobs.iterdir())):064}"
+        (blobs / name).write_text(json.dumps(document))
+        return {"digest": f"sha256:{name}"}
+
+    manifest = stored(config=stored(), layers=[stored() if has_layer else {"digest": f"sha256:{THIRD}"}])
+    attestation = stored(config=stored()) | {"annotations": {"vnd.docker.reference.type": "attestation-manifest"}}
+    image_id = stored(manifests=[manifest, attestation])["digest"]
+    record = container("app", NetworkMode="none") | {"ID": "app", "Driver": "overlayfs", "Image": image_id}
+    for name, found in {"containers": [record], "volumes": [], "networks": [], "bridges": []}.items():
+        monkeypatch.setattr(DockerRoot, name, Mock(return_value=found))
+    monkeypatch.setattr(ContainerdRoot, "images", lambda _: {image_id: ["app:1"]})
+    monkeypatch.setattr(ContainerdRoot, "layer_dirs", lambda *_: iter([tmp_path, tmp_path]))
+    image, app = records.objects_of(describe_root({"root": str(tmp_path), "containerd": str(tmp_path), "driver": ""}))
+    assert (image.ref in app.needs, "LowerDirs" in app.record) == (has_layer, not has_layer)
