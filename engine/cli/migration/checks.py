@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import posixpath
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,6 +22,7 @@ from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
 from engine.cli.migration.trees import real_path
 from engine.config.daemon import ConfigError
+from engine.lib.files import exists
 
 
 async def check_disks(ishmael: httpx.AsyncClient) -> None:
@@ -113,6 +115,23 @@ async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> li
     if parse_response(await client.get("/info"))["Swarm"]["LocalNodeState"] != "inactive":
         lines.append("this node drops out of its swarm, and its services do not move")
     return lines
+
+
+def changed_by_start(containers: Containers) -> Iterator[str]:
+    """Yield a sentence for each way in which one of Docker's containers would not start as it runs now."""
+    for name in running(containers):
+        container = containers[name]
+        host = container["HostConfig"]
+        paths = [each["Source"] for each in container["Mounts"] if each["Type"] == "bind"]
+        paths += (each["PathOnHost"] for each in host.get("Devices") or ())
+        for path in paths:
+            with contextlib.suppress(OSError):  # `binds_into` names what cannot be examined.
+                if not exists(path):
+                    yield f"container {name} uses {path}, which is gone, so it gets an empty folder or does not start"
+        # Earlier versions of dockerd ignore the binding of a port that is not exposed.
+        known = {*(container["Config"].get("ExposedPorts") or ()), *(container["NetworkSettings"].get("Ports") or ())}
+        for port in sorted({*(host.get("PortBindings") or ())} - known):
+            yield f"container {name} has a binding for the port {port}, which Docker ignores and Ishmael publishes"
 
 
 def deleted_by_stop(containers: Containers) -> list[str]:

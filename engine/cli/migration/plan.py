@@ -11,7 +11,7 @@ import httpx
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.data_root import DataFolder
-from engine.cli.migration import checks, conflicts, copies, dry_run, trees, volumes
+from engine.cli.migration import checks, conflicts, containers, copies, dry_run, trees, volumes
 from engine.cli.migration.client import FAILURES, get, inspect, say, texts
 from engine.cli.migration.places import Mounts, Places
 from engine.cli.migration.source import DockerObjects
@@ -83,6 +83,7 @@ async def make_plan(
         *(f"{ref} cannot be imported, and stays behind: {reason}" for ref, reason in plan.failed.items()),
         *(f"{ref} is left in Ishmael from an earlier migration, and is removed" for ref in texts(plan.outdated)),
         *tried.warnings,
+        *checks.changed_by_start(await containers.inspect_all(docker)),
         *await checks.binds_into(docker, source),
         *await checks.shared_files(docker, source),
     ]

@@ -748,3 +748,12 @@ def test_a_container_does_not_need_an_image_whose_layer_containerd_has_only_unpa
     monkeypatch.setattr(ContainerdRoot, "layer_dirs", lambda *_: iter([tmp_path, tmp_path]))
     image, app = records.objects_of(describe_root({"root": str(tmp_path), "containerd": str(tmp_path), "driver": ""}))
     assert (image.ref in app.needs, "LowerDirs" in app.record) == (has_layer, not has_layer)
+
+
+def test_a_running_container_that_would_start_on_other_files_or_with_more_ports_is_named(tmp_path: Path) -> None:
+    bindings = {f"{port}/tcp": [{"HostPort": port}] for port in ("80", "5432")}
+    app = container("app", Devices=[{"PathOnHost": f"{tmp_path}/stick"}], PortBindings=bindings)
+    app["Config"]["ExposedPorts"] = {"80/tcp": {}}
+    app["Mounts"] = [{"Type": "bind", "Source": str(path)} for path in (tmp_path, tmp_path / "moved")]
+    folder, device, port = checks.changed_by_start(by_name(app))
+    assert ("/moved, which is gone" in folder, "/stick" in device, "5432/tcp" in port) == (True, True, True)
