@@ -131,6 +131,20 @@ def test_the_bridges_of_the_host_stay_and_those_of_docker_are_taken_over() -> No
         assert host.out("docker network rm vms mail >/dev/null; cd /sys/class/net; echo br-*") == "br-lan br-vms"
 
 
+def test_a_running_job_is_named_and_a_container_that_is_removed_after_its_stop_is_not_awaited() -> None:
+    with running_host() as host:
+        job = "[Service]\nType=oneshot\nExecStart=docker run --init --name job busybox sleep 9999\n"
+        host.write("/etc/systemd/system/job.service", job)
+        # This is the last moment at which a script can remove it.
+        host.write("/etc/systemd/system/docker.service.d/late.conf", "[Service]\nExecStop=docker rm job\n")
+        host.out("systemctl daemon-reload; systemctl start --no-block job")
+        host.install(package(1))
+        host.wait_until("docker exec job true")
+        output = host.out("ishmaeld migrate --force")
+        assert "job.service is starting or runs a job" in output
+        assert "container job ran before, and does not exist here" in output
+
+
 def test_a_reader_that_drops_a_container_stops_nothing() -> None:
     with running_host() as host:
         host.out("docker run -d --init --name db busybox sleep 9999")

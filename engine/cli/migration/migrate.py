@@ -150,6 +150,8 @@ class _Migration(abc.ABC):
 
     def _confirm(self, restarted: Sequence[str], losses: Sequence[str]) -> None:
         say(f"To stop and start again: {', '.join(restarted) or 'nothing'}")
+        jobs = (f"{unit} is starting or runs a job, which would be interrupted" for unit in units.busy_with_docker())
+        losses = [*losses, *jobs]
         for loss in losses:
             say(f"Warning: {loss}")
         if losses and not self._arguments.force:
@@ -252,7 +254,8 @@ class _Forward(_Migration):
             confirmed = await DockerObjects.read_confirmed(progress.root, self._launcher, docker)
             units.replace_docker()
             last = await DockerObjects.read(progress.root, self._launcher)  # Clients could add objects until now.
-            objects = {each.ref: each for each in (*confirmed.objects, *last.objects)}.values()
+            remaining = (each for each in confirmed.objects if not confirmed.was_removed(each))
+            objects = {each.ref: each for each in (*remaining, *last.objects)}.values()
             moving = [each for each in objects if each.ref not in plan.failed]
             status = await read_status(ishmael)
             beginning = ReportImport(

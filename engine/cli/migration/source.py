@@ -22,6 +22,7 @@ from engine.config.daemon import ConfigError
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.workers import ARCHIVE_TREE, READ_LAYERS, READ_TREES
+from engine.lib.files import has_entry
 
 DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", RootFields, Document, READ_TREES)
 ARCHIVE_IMAGE = Task(
@@ -95,6 +96,10 @@ class DockerObjects:
         volumes = [self.files_of(each) for each in self.objects if each.is_plain_volume]
         top = [self.root.path / name for name in _DIRECTORIES]
         return [self.root.path, *top, *self.volume_trees, *(data.parent for data in volumes)]
+
+    def was_removed(self, each: DockerObject) -> bool:
+        """Return whether this is a container that Docker has removed since, as a script may ask for after its exit."""
+        return each.kind is ObjectKind.CONTAINER and not has_entry(self.root.path / "containers" / each.id)
 
     def files_of(self, each: DockerObject) -> Path:
         """Return the tree of a plain volume, or a container's read-write layer. Raises ValueError."""

@@ -94,13 +94,25 @@ def show(unit: str, name: str) -> str:
 
 def attached_to_docker() -> list[str]:
     """Return the units that cannot outlast Docker: they have a process that needs it, or are bound to it."""
+    attached = {name for name in _needing_docker() if show(name, "SubState") == "running"}
+    attached |= {name for name in _related("BoundBy") if show(name, "ActiveState") == "active"}
+    return _without_own(attached)
+
+
+def busy_with_docker() -> list[str]:
+    """Return the units that need Docker and have not finished their start, such as the job of a timer."""
+    return _without_own({name for name in _needing_docker() if show(name, "ActiveState") == "activating"})
+
+
+def _needing_docker() -> set[str]:
     needing = _related("RequiredBy", "WantedBy", "RequisiteOf", "ConsistsOf")
     # An order alone proves no need, and neither does a client in a job of cron, or in a session of sshd.
     later = _related("Before")
-    needing |= {name for pid, name in _clients() if name in later or show(name, "MainPID") == pid}
-    attached = {name for name in needing if show(name, "SubState") == "running"}
-    attached |= {name for name in _related("BoundBy") if show(name, "ActiveState") == "active"}
-    return sorted(attached - {*DOCKER, *ISHMAEL, _service_of("self")})  # This command may run in an agent's unit.
+    return needing | {name for pid, name in _clients() if name in later or show(name, "MainPID") == pid}
+
+
+def _without_own(units: set[str]) -> list[str]:
+    return sorted(units - {*DOCKER, *ISHMAEL, _service_of("self")})  # This command may run in an agent's unit.
 
 
 def _related(*kinds: str) -> set[str]:
