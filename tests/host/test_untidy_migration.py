@@ -145,6 +145,20 @@ def test_a_running_job_is_named_and_a_container_that_is_removed_after_its_stop_i
         assert "container job ran before, and does not exist here" in output
 
 
+def test_a_refusal_names_the_missing_runtime_and_the_same_settings_need_no_force() -> None:
+    with running_host() as host:
+        settings = {"bridge": "lan", "runtimes": {"gpu": {"path": host.out("command -v runc")}}}
+        host.write("/etc/docker/daemon.json", json.dumps(settings))
+        host.out("""
+            ip link add lan up type bridge; ip address add 10.55.0.1/24 dev lan; systemctl restart docker
+            docker run -d --init --runtime gpu busybox sleep 9999""")
+        host.install(package(1))
+        assert "runtimes of /etc/docker/daemon.json is missing" in host.run("ishmaeld migrate --dry-run").stdout
+        for key, value in settings.items():
+            configure(host, key, value)
+        host.out("ishmaeld migrate --dry-run")
+
+
 def test_a_reader_that_drops_a_container_stops_nothing() -> None:
     with running_host() as host:
         host.out("docker run -d --init --name db busybox sleep 9999")

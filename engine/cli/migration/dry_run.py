@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
+from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
 from engine.cli.migration.client import connect, parse_response
 from engine.cli.migration.importer import Importer
 from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject, network_body
@@ -61,7 +62,9 @@ async def try_import(
         for each in staying:
             if each.ref not in failed:
                 await importer.add(each)
-        await importer.compare_default_network()
+        # The scratch engine lacks an administrator's bridge, from which both real engines take the same addresses.
+        if config.bridge != (source.default_network.get("Options") or {}).get(BRIDGE_NAME):
+            await importer.compare_default_network()
         for network in (await ishmael.get("/networks?filters={%22driver%22:[%22bridge%22]}")).raise_for_status().json():
             if network["Name"] not in BUILT_IN_NETWORKS[:3] and not network["ConfigFrom"]["Network"]:
                 try:

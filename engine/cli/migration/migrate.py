@@ -230,10 +230,10 @@ class _Forward(_Migration):
             plan = await make_plan(source, config, docker, ishmael, allows_other_disk=self._arguments.allow_other_disk)
             progress.disks = plan.disks
             moving = sorted({*progress.containers, *containers.running(await containers.inspect_all(docker))})
-            _check_movable(moving, plan.failed, await inspect(ishmael, _DEFAULT_NETWORK) if progress.settings else {})
             plan.warnings += await checks.losses(docker, progress.units)
             plan.warnings += docker_leftovers.lost_with(source.bridges)
             await _compare_settings(plan, options.given(self._arguments, own), docker, ishmael)
+            _check_movable(moving, plan, await inspect(ishmael, _DEFAULT_NETWORK) if progress.settings else {})
         say(*(f"Note: {note}" for note in plan.notes))
         self._confirm([*progress.units, *moving], plan.warnings)
         return progress, plan
@@ -543,10 +543,10 @@ def _ishmael() -> httpx.AsyncClient:
     return connect(units.ishmael_socket())
 
 
-def _check_movable(running: Sequence[str], failed: Mapping[ObjectRef, str], own_default_network: Document) -> None:
+def _check_movable(running: Sequence[str], plan: Plan, own_default_network: Document) -> None:
     """Raise ConfigError for containers that would be down afterwards, or that keep Ishmael's bridge from changing."""
-    if stuck := [f"{ref}: {failed[ref]}" for ref in map(ObjectRef.container, running) if ref in failed]:
-        say(*(f"{ref}: cannot be imported: {reason}" for ref, reason in failed.items()))
+    if stuck := [f"{ref}: {plan.failed[ref]}" for ref in map(ObjectRef.container, running) if ref in plan.failed]:
+        say(*(f"Warning: {line}" for line in plan.warnings))  # They have the cause, such as a missing setting.
         raise ConfigError(f"a running container cannot be imported ({'; '.join(stuck)}). Repair or stop it")
     if names := ", ".join(each["Name"] for each in own_default_network.get("Containers", {}).values()):
         raise ConfigError(
