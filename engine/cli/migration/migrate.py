@@ -148,6 +148,14 @@ class _Migration(abc.ABC):
             say(*(f"Warning: {unit} ran before, and no longer exists" for unit in gone))
             units.start(existing)
 
+    async def _start_all(self, progress: Progress, *, gives_up_failures: bool) -> None:
+        try:
+            await self._start_containers(progress)
+        except ConfigError as error:
+            if not gives_up_failures:
+                raise ConfigError(f"{error}. With --force, the next attempt accepts that") from error
+            say(f"Warning: {error}")
+
     def _confirm(self, restarted: Sequence[str], losses: Sequence[str]) -> None:
         say(f"To stop and start again: {', '.join(restarted) or 'nothing'}")
         jobs = (f"{unit} is starting or runs a job, which would be interrupted" for unit in units.busy_with_docker())
@@ -312,12 +320,7 @@ class _Forward(_Migration):
 
     async def _start_ishmael(self, progress: Progress, *, gives_up_failures: bool) -> None:
         units.give_socket_to_ishmael()
-        try:
-            await self._start_containers(progress)
-        except ConfigError as error:
-            if not gives_up_failures:
-                raise ConfigError(f"{error}. With --force, the next attempt accepts that") from error
-            say(f"Warning: {error}")
+        await self._start_all(progress, gives_up_failures=gives_up_failures)
         async with _ishmael() as ishmael:
             await report(ishmael, ReportImport())
             left_behind = (await read_status(ishmael)).left_behind
@@ -330,6 +333,7 @@ class _Back(_Migration):
         progress = self._load()
         if progress is None:
             raise ConfigError("this host was not moved with `ishmaeld migrate`")
+        gives_up_failures = progress.step is Step.START_DOCKER and self._arguments.force
         if await self._can_give_up(progress):
             progress.step = Step.GIVE_UP
         elif progress.step is not Step.START_DOCKER:
@@ -347,7 +351,7 @@ class _Back(_Migration):
             await self._hand_over(progress)
         self._save(progress, Step.START_DOCKER)
         units.start_docker()
-        await self._start_containers(progress)
+        await self._start_all(progress, gives_up_failures=gives_up_failures)
         self._file.unlink()
         if gives_up:
             say("Docker is back, and the attempt is given up.")

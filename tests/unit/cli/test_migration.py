@@ -182,8 +182,8 @@ class Host:
     async def go_back(self, step: migrate.Step, *, dry_run: bool = False) -> None:
         await self.run("migrate-back", step, dry_run=dry_run)
 
-    async def run(self, command: str, step: migrate.Step, *, dry_run: bool = False) -> None:
-        arguments = argparse.Namespace(command=command, dry_run=dry_run, force=False, config_file=f"{self.root}/json")
+    async def run(self, command: str, step: migrate.Step, *, dry_run: bool = False, force: bool = False) -> None:
+        arguments = argparse.Namespace(command=command, dry_run=dry_run, force=force, config_file=f"{self.root}/json")
         direction = migrate._Forward if command == "migrate" else migrate._Back
         migration = direction(arguments, DaemonConfig(data_root=str(self.root)))
         progress = migrate.Progress(
@@ -757,3 +757,13 @@ def test_a_running_container_that_would_start_on_other_files_or_with_more_ports_
     app["Mounts"] = [{"Type": "bind", "Source": str(path)} for path in (tmp_path, tmp_path / "moved")]
     folder, device, port = checks.changed_by_start(by_name(app))
     assert ("/moved, which is gone" in folder, "/stick" in device, "5432/tcp" in port) == (True, True, True)
+
+
+async def test_the_way_back_can_end_without_a_container_that_does_not_start(
+    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(containers, "start", AsyncMock(side_effect=ConfigError("container db: no such device")))
+    with pytest.raises(ConfigError, match="no such device"):
+        await host.go_back(migrate.Step.START_DOCKER)
+    await host.run("migrate-back", migrate.Step.START_DOCKER, force=True)
+    assert "Warning: container db: no such device\nDocker is back" in capsys.readouterr().out
