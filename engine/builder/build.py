@@ -113,12 +113,16 @@ class Sharing(msgspec.Struct, kw_only=True):
         offered_results: The results of the graphs that its client can pass to another build.
         started_at: The start of the build, as a Unix time in ns.
         linked_since: The earliest start of the linked builds, for each vertex that they have in common.
+        origins: For each vertex of its inputs, the build that has defined it.
+        borrowers: For each vertex that it has defined, the sessions of the builds that have it in an input.
     """
 
     group: str
     offered_results: set[Input] = set()
     started_at: int = 0
     linked_since: dict[Digest, int] = {}
+    origins: dict[Digest, Build] = {}
+    borrowers: dict[Digest, list[str]] = {}
 
 
 class Build:
@@ -200,6 +204,19 @@ class Build:
             raise
         finally:
             self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
+
+    def origin_of(self, vertex: Digest) -> Build:
+        """Return the build that has defined a vertex: this one, unless the vertex has come with an input."""
+        return self.sharing.origins.get(vertex, self)
+
+    def with_origins(self) -> set[Build]:
+        """Return this build, and those that have defined its inputs. They may have ended."""
+        return {self, *self.sharing.origins.values()}
+
+    def sessions_for(self, vertex: Digest) -> tuple[str, ...]:
+        """Return the sessions that are asked, in this order, for the secrets and ssh agents of a vertex."""
+        origin = self.origin_of(vertex)
+        return (origin.session, *origin.sharing.borrowers.get(vertex, ()))
 
     def imported_mount(self, name: str) -> ImportedStep | None:
         """Return a cache mount from the first imported cache that has it."""

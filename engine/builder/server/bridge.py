@@ -141,7 +141,10 @@ class Bridge:
 
     def reads_from(self, session_id: str) -> bool:
         """Return whether the build may read from this session of another build."""
-        return bare_id(session_id) in self._build.named_sessions
+        origins = self._build.sharing.origins.values()
+        return bare_id(session_id) in self._build.named_sessions or any(
+            origin.session == session_id for origin in origins
+        )
 
     def graph_of(self, ref: str) -> Graph:
         """Return an empty graph for "". Raises Rejected(NOT_FOUND)."""
@@ -272,6 +275,20 @@ class Bridge:
             build.sharing.group = self._build.sharing.group
             build.sharing.linked_since |= linked_since
         self._dependencies.caches.share(linked)
+        for graph in inputs:
+            self._record_origins(graph, linked)
+
+    def _record_origins(self, graph: Graph, linked: Sequence[Build]) -> None:
+        """Note where an input's vertices come from, so that it does not matter which build reaches them first."""
+        build = self._build
+        offering = [other for other in linked if other is not build and graph.result in other.sharing.offered_results]
+        if not offering:
+            return
+        # An earlier bake that still runs may have offered the same graph.
+        newest = max(offering, key=lambda other: other.sharing.started_at)
+        for digest in graph.vertices.keys() - build.sharing.origins.keys():
+            origin = build.sharing.origins[digest] = newest.origin_of(digest)
+            origin.sharing.borrowers.setdefault(digest, []).append(build.session)
 
     async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
         """Read a graph of the caller, apply its policies for this graph, and admit the sessions that it names."""

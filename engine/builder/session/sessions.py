@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from engine.aggregates.builder.build import ChangedFiles
 from engine.aggregates.values import bounded_json
+from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
 from engine.builder.build import Build
 from engine.builder.progress import VertexTransfer
@@ -175,16 +176,25 @@ class Sessions:
         check_named(build, session_id)
         return await self.get(session_id or build.session)
 
-    async def call(self, build: Build, method: str, request: bytes) -> bytes | None:
-        """Call a method of a build's client; None if the client does not provide it. Raises DriverError."""
-        if not build.session:
+    async def _call(self, build: Build, session_id: str, method: str, request: bytes) -> bytes | None:
+        """Call a method in the session of a build, or of a linked one.
+
+        Returns:
+            None if the client does not provide the method, or if the linked build has left.
+        Raises:
+            DriverError: The build's own client has disconnected.
+        """
+        is_linked = session_id != build.session
+        if not session_id or (is_linked and bare_id(session_id) not in self._connected):
             return None
-        session = await self.get(build.session)
+        session = await self.get(session_id)
         if not session.offers(method):
             return None
         try:
             return await session.caller.call(method, request)
         except StreamClosedError as error:
+            if is_linked:
+                return None
             raise DriverError("session", f"the client has disconnected: {error}", kind=ErrorKind.UNAVAILABLE) from error
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
@@ -193,7 +203,7 @@ class Sessions:
             return credentials
         host = _HUB_HOST if reference.domain == DEFAULT_DOMAIN else reference.domain
         try:
-            answer = await self.call(build, _CREDENTIALS, encode(pb.CredentialsRequest(host=host)))
+            answer = await self._call(build, build.session, _CREDENTIALS, encode(pb.CredentialsRequest(host=host)))
         except grpc.Status:
             return None  # the client has none, or its credential helper failed
         response = decode_response(answer or b"", pb.CredentialsResponse)
@@ -203,10 +213,17 @@ class Sessions:
             return Credentials(identity_token=response.secret)
         return Credentials(username=response.username, password=response.secret)
 
-    async def secret(self, build: Build, secret_id: str) -> bytes | None:
+    async def secret(self, build: Build, vertex: Digest, secret_id: str) -> bytes | None:
+        """Return a secret for a vertex; None if none of its sessions knows it."""
+        for session_id in build.sessions_for(vertex):
+            if (data := await self._secret_in(build, session_id, secret_id)) is not None:
+                return data
+        return None
+
+    async def _secret_in(self, build: Build, session_id: str, secret_id: str) -> bytes | None:
         """Return None for a secret that the client does not know."""
         try:
-            answer = await self.call(build, _SECRET, encode(pb.SecretRequest(id=secret_id)))
+            answer = await self._call(build, session_id, _SECRET, encode(pb.SecretRequest(id=secret_id)))
         except grpc.Status as status:
             if status.code == grpc.NOT_FOUND:
                 return None
@@ -230,17 +247,21 @@ class Sessions:
 
     # -- ssh agents ----------------------------------------------------------------------------------------------------
 
-    async def has_agent(self, build: Build, agent_id: str) -> bool:
-        try:
-            return await self.call(build, _CHECK_AGENT, encode(pb.AgentRequest(id=agent_id))) is not None
-        except grpc.Status:
-            return False
+    async def find_agent(self, build: Build, vertex: Digest, agent_id: str) -> str:
+        """Return the id of the first session of a vertex that has an ssh agent; "" if none has it."""
+        for session_id in build.sessions_for(vertex):
+            with suppress(grpc.Status):
+                if await self._call(build, session_id, _CHECK_AGENT, encode(pb.AgentRequest(id=agent_id))) is not None:
+                    return session_id
+        return ""
 
     @asynccontextmanager
-    async def forwarding(self, build: Build, agent_id: str, listening: trio.socket.SocketType) -> AsyncIterator[None]:
+    async def forwarding(
+        self, session_id: str, agent_id: str, listening: trio.socket.SocketType
+    ) -> AsyncIterator[None]:
         """Forward the connections of a socket to the client's ssh agent during the block, and then close it."""
         with listening:
-            session = await self.get(build.session)
+            session = await self.get(session_id)
             async with background_nursery() as nursery:
                 accepting = trio.CancelScope()
 

@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig, Ulimit
+from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
 from engine.builder.session.sessions import Sessions
@@ -64,7 +65,8 @@ class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What a step needs to execute its operation.
 
     Attributes:
-        build: The build whose client has the secrets.
+        build: The build that has started the step.
+        vertex: The step in that build, which determines the sessions that have its secrets.
         new_snapshot: Returns ids for what it writes, in order. The first is also that of its process.
         network: The network mode for a process without an explicit one.
         resources: The limits of its process.
@@ -72,6 +74,7 @@ class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     build: Build
+    vertex: Digest
     inputs: tuple[Tree, ...]
     new_snapshot: Callable[[], str]
     network: str = ""
@@ -244,7 +247,7 @@ class StepExecutor:
     async def _secret_variables(self, operation: Exec, request: StepRequest) -> tuple[str, ...]:
         variables = []
         for variable in operation.secret_env:
-            value = await self._sessions.secret(request.build, variable.id)
+            value = await self._sessions.secret(request.build, request.vertex, variable.id)
             if value is None and not variable.optional:
                 raise Rejected(Reason.NOT_FOUND, f"secret {variable.id}: not found")
             text = (value or b"").decode(errors="surrogateescape")
@@ -302,7 +305,7 @@ class StepExecutor:
     async def _secret(self, mount: Mount, request: StepRequest, secrets: SecretDirectory) -> Mapping[str, Any] | None:
         """Return a file in memory, which is never in a layer."""
         options = mount.secret or SecretOptions()
-        data = await self._sessions.secret(request.build, options.id)
+        data = await self._sessions.secret(request.build, request.vertex, options.id)
         if data is None:
             if options.optional:
                 return None
@@ -316,13 +319,14 @@ class StepExecutor:
     ) -> Mapping[str, Any] | None:
         """Return a socket for the client's ssh agent."""
         options = mount.ssh or SecretOptions()
-        if not await self._sessions.has_agent(request.build, options.id):
+        session_id = await self._sessions.find_agent(request.build, request.vertex, options.id)
+        if not session_id:
             if options.optional:
                 return None
             raise Rejected(Reason.NOT_FOUND, f'no SSH key "{options.id}" forwarded from the client')
         name = _secret_name(mount)
         listener = await secrets.listen(name, _permissions(options))
-        await stack.enter_async_context(self._sessions.forwarding(request.build, options.id, listener))
+        await stack.enter_async_context(self._sessions.forwarding(session_id, options.id, listener))
         return _from_sources(name, mount.dest, readonly=mount.readonly)
 
     # -- files ---------------------------------------------------------------------------------------------------------

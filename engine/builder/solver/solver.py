@@ -381,6 +381,7 @@ class Solver:
         metadata = pending.graph.metadata.get(pending.vertex.digest)
         request = StepRequest(
             build=build,
+            vertex=pending.vertex.digest,
             inputs=tuple(inputs),
             new_snapshot=self._store.entropy.hex_id,
             network=build.settings.network,
@@ -472,7 +473,13 @@ class Solver:
             build.cache_hits[pending.vertex.digest] = local
             return local
         restore = Restore(tuple(layers.get(output, ()) for output in range(len(inputs))))
-        request = StepRequest(build=build, inputs=inputs, new_snapshot=self._store.entropy.hex_id, restore=restore)
+        request = StepRequest(
+            build=build,
+            vertex=pending.vertex.digest,
+            inputs=inputs,
+            new_snapshot=self._store.entropy.hex_id,
+            restore=restore,
+        )
         return await self._await_running_step(build, pending.vertex, replace(step, is_imported=True), request)
 
     async def _check_fit(self, pending: _PendingStep, below: Tree, cached: CachedOutput) -> None:

@@ -68,7 +68,7 @@ class RemoteSources:
             async with aclosing(self._sessions.uploaded(build, urlsplit(url).path)) as chunks:
                 file = await self._save(build, source, WebContent(size=0, chunks=chunks))
         else:
-            file = await self._download(build, source, await self._headers(build, url, attributes), guard)
+            file = await self._download(build, source, await self._headers(build, vertex, url, attributes), guard)
         expected = attributes.get("http.checksum", "")
         if expected and file.digest != expected:
             message = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
@@ -126,14 +126,14 @@ class RemoteSources:
             snapshot=snapshot, etag=content.etag, digest=digest, changed_at=content.modified_at_ns, filename=file.name
         )
 
-    async def _headers(self, build: Build, url: str, attributes: Mapping[str, str]) -> dict[str, str]:
+    async def _headers(self, build: Build, vertex: Vertex, url: str, attributes: Mapping[str, str]) -> dict[str, str]:
         """Return the headers in the source's attributes, and the client's secret for the server."""
         requested = {
             name.removeprefix(_HEADER).title(): value
             for name, value in attributes.items()
             if name.startswith(_HEADER) and name.removeprefix(_HEADER).lower() in ("accept", "user-agent")
         }
-        authorization = await self._web_authorization(build, url, attributes.get("http.authheadersecret", ""))
+        authorization = await self._web_authorization(build, vertex, url, attributes.get("http.authheadersecret", ""))
         return {
             "User-Agent": USER_AGENT,
             "Accept-Encoding": "gzip",
@@ -141,12 +141,12 @@ class RemoteSources:
             **({"Authorization": authorization} if authorization else {}),
         }
 
-    async def _web_authorization(self, build: Build, url: str, secret_id: str) -> str:
+    async def _web_authorization(self, build: Build, vertex: Vertex, url: str, secret_id: str) -> str:
         """Return the secret that the source names, else one that is named after the host, else ""."""
         host = urlsplit(url).hostname
         by_host = {f"HTTP_AUTH_TOKEN_{host}": "Bearer ", f"HTTP_AUTH_HEADER_{host}": ""}
         for name, prefix in ({secret_id: ""} if secret_id else by_host).items():
-            secret = await self._sessions.secret(build, name)
+            secret = await self._sessions.secret(build, vertex.digest, name)
             if secret is not None:
                 return prefix + secret.decode(errors="replace").strip()
         if secret_id:
@@ -174,9 +174,9 @@ class RemoteSources:
             commit_times=attributes.get("git.mtime") == "commit",
         )
         snapshot = build.temporary_snapshot(self._entropy.hex_id())
-        authorization = await self._git_authorization(build, url, attributes)
+        authorization = await self._git_authorization(build, vertex, url, attributes)
         known_hosts = attributes.get("git.knownsshhosts", "")
-        async with self._agent(build, attributes.get("git.mountsshsock", "")) as agent:
+        async with self._agent(build, vertex, attributes.get("git.mountsshsock", "")) as agent:
             repository = Repository(
                 url=url, authorization=authorization, agent=agent, known_hosts=known_hosts, guard=guard
             )
@@ -198,7 +198,7 @@ class RemoteSources:
         await self._trees.edit(inner, (), [FileAction(input=NONE, copy=copy)], [(snapshot,)])
         return Result(outputs=((inner,),))
 
-    async def _git_authorization(self, build: Build, url: str, attributes: Mapping[str, str]) -> str:
+    async def _git_authorization(self, build: Build, vertex: Vertex, url: str, attributes: Mapping[str, str]) -> str:
         """Return the header for a git server from the client's secrets. One for the host wins over a general one."""
         host = urlsplit(url).netloc.rpartition("@")[2]
         header = attributes.get("git.authheadersecret", "")
@@ -207,7 +207,7 @@ class RemoteSources:
             return ""
         for suffix in (f".{host}", ""):
             for name, is_token in ((header, False), (token, True)):
-                secret = await self._sessions.secret(build, f"{name}{suffix}") if name else None
+                secret = await self._sessions.secret(build, vertex.digest, f"{name}{suffix}") if name else None
                 if secret is not None and is_token:
                     return f"basic {base64.b64encode(b'x-access-token:' + secret).decode()}"
                 if secret is not None:
@@ -215,14 +215,15 @@ class RemoteSources:
         return ""
 
     @asynccontextmanager
-    async def _agent(self, build: Build, agent_id: str) -> AsyncIterator[str]:
+    async def _agent(self, build: Build, vertex: Vertex, agent_id: str) -> AsyncIterator[str]:
         """Yield the path of a socket for the client's ssh agent; "" if there is none."""
-        if not agent_id or not await self._sessions.has_agent(build, agent_id):
+        session_id = await self._sessions.find_agent(build, vertex.digest, agent_id) if agent_id else ""
+        if not session_id:
             yield ""
             return
         with self._trees.secret_directory() as secrets:
             listener = await secrets.listen("agent", Permissions())
-            async with self._sessions.forwarding(build, agent_id, listener):
+            async with self._sessions.forwarding(session_id, agent_id, listener):
                 yield secrets.path("agent")
 
 

@@ -102,7 +102,7 @@ class Sources:
         if kind == LOCAL and name in build.contexts:
             return await self._from_request(build.contexts[name], source, build)
         if kind in REMOTE:
-            result, pin = await self._download(source, build)
+            result, pin = await self._download(vertex, build)
             build.pins[vertex.digest] = replace(pin, vertex=vertex)
             return result
         if kind == LOCAL:
@@ -121,7 +121,7 @@ class Sources:
             f"resolve {without_credentials(source.identifier)}", self._store.clock
         ) as progress:
             if kind in REMOTE:
-                return remote_meta(source, (await self._download(source, build))[1], request)
+                return remote_meta(source, (await self._download(make_vertex(source), build))[1], request)
             if kind in (IMAGE, LAYOUT):
                 platform = to_value(request.platform, WirePlatform) if request.HasField("platform") else None
                 query = ImageQuery(
@@ -135,14 +135,16 @@ class Sources:
                 response.image.CopyFrom(pb.ImageMeta(digest=image.digest, config=image.config))
         return response
 
-    async def _download(self, source: Source, build: Build) -> tuple[Result, Pin]:
+    async def _download(self, vertex: Vertex, build: Build) -> tuple[Result, Pin]:
         """Fetch a repository or a URL, once in a build."""
+        source = vertex.operation
+        assert isinstance(source, Source), "only sources are fetched"
         attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
         key = make_vertex(replace(source, attributes=attributes)).digest
         if key not in build.downloads:
             fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
             async with guarding(self._store, self._drivers.egress, self._egress_list, build, key) as guard:
-                build.downloads.setdefault(key, await fetch(build, make_vertex(source), guard))
+                build.downloads.setdefault(key, await fetch(build, vertex, guard))
         return build.downloads[key]
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:

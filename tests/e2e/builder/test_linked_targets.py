@@ -1,0 +1,60 @@
+"""Targets of a bake file that build on each other with `target:`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+import uuid
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from tests.support.builds.classic import write
+from tests.support.clients.buildx import bake, install_buildx
+from tests.support.engine import Engine
+from tests.support.network.neighbour_host import standing_in
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+
+@pytest.fixture
+def url(engine: Engine) -> Iterator[str]:
+    """A file that has the request's authorization, and a line that is new in each response."""
+
+    class Echo(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}\n{uuid.uuid4()}".encode())
+
+    with standing_in(engine.name):
+        server = ThreadingHTTPServer(("127.0.0.1", 0), Echo)
+    with server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/download"
+        server.shutdown()
+
+
+def test_a_base_has_its_secrets_in_the_targets_that_build_on_it(engine: Engine, tmp_path: Path, url: str) -> None:
+    """The steps of those targets do not get them."""
+    read = "RUN --mount=type=secret,id=token --mount=type=ssh echo $(cat /run/secrets/token; ls $SSH_AUTH_SOCK)"
+    dockerfile = f"""FROM busybox AS first
+ADD {url} /
+COPY Dockerfile /
+{read} > /first
+FROM base
+{read} >> /later
+"""
+    secrets = [f"id={name},src=token" for name in ("token", "HTTP_AUTH_HEADER_127.0.0.1")]
+    targets = {
+        "first": {"target": "first", "secret": secrets, "ssh": ["default=key"]},
+        "second": {"contexts": {"base": "target:first"}},
+        "third": {"contexts": {"base": "target:second"}, "tags": ["third"]},
+    }
+    write(tmp_path, {"Dockerfile": dockerfile, "token": "sesame\n", "bake.json": json.dumps({"target": targets})})
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
+    install_buildx(engine)
+    bake(engine, tmp_path, "third")
+    lines = engine.out("run", "--rm", "third", "sh", "-c", "head -1 /download; cat /first /later").splitlines()
+    assert lines == ["sesame", "sesame /run/buildkit/ssh_agent.0"]
