@@ -26,6 +26,7 @@ from engine.formats.llb.keys import Selection
 from engine.formats.llb.operations import Input, Platform
 from engine.formats.llb.source_policy import PolicyRule
 from engine.lib.clock import Clock
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, Rejected
 from engine.reactors.image.content.holds import Hold
 from engine.reactors.image.pull import RemoteImage
@@ -111,6 +112,7 @@ class Sharing(msgspec.Struct, kw_only=True):
     Attributes:
         group: An id that linked builds have in common. Two are linked if one has the result of the other as an input.
         offered_results: The results of the graphs that its client can pass to another build.
+        download_locks: Held by the build that is fetching an entry of its `Build.downloads`.
         started_at: The start of the build, as a Unix time in ns.
         linked_since: The earliest start of the linked builds, for each vertex that they have in common.
         origins: For each vertex of its inputs, the build that has defined it.
@@ -119,6 +121,7 @@ class Sharing(msgspec.Struct, kw_only=True):
 
     group: str
     offered_results: set[Input] = set()
+    download_locks: KeyedLocks = msgspec.field(default_factory=KeyedLocks)
     started_at: int = 0
     linked_since: dict[Digest, int] = {}
     origins: dict[Digest, Build] = {}

@@ -159,6 +159,6 @@ class Builder:
         """Yield the snapshots and the names of the cache mounts that builds currently use."""
         yield from self._solver.writing
         yield from self._executor.caches.names()
-        for build in self._lifecycle.active:
+        for build in self._lifecycle.in_use():
             yield from build.snapshots
             yield from build.temporary

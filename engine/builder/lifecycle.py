@@ -54,6 +54,10 @@ class BuildLifecycle:
         self._cancel_scopes: dict[str, trio.CancelScope] = {}
         """The scopes of builds by the client's id, for `/build/cancel`."""
 
+    def in_use(self) -> set[Build]:
+        """Return the builds whose snapshots must stay: the active ones, and those whose downloads they share."""
+        return {used for build in self.active for used in build.with_origins()}
+
     def cancel(self, client_id: str) -> None:
         """Cancel a build by the id that its client chose. Nothing happens if there is none."""
         scope = self._cancel_scopes.get(client_id)
@@ -127,12 +131,16 @@ class BuildLifecycle:
             self._cancel_scopes.pop(client_id, None)
             self.active.remove(build)
             with trio.CancelScope(shield=True):
-                with suppress(DriverError):  # the sweep tries again.
-                    await self._source_cache.release(build)
-                    for snapshot in build.temporary:
-                        await self._trees.discard(snapshot)
+                for unused in build.with_origins() - self.in_use():
+                    await self._release(unused)
             if is_recorded or build.vertices:
                 self._schedule_sweep()  # replaced results, and what could not be discarded
+
+    async def _release(self, build: Build) -> None:
+        with suppress(DriverError):  # the sweep tries again.
+            await self._source_cache.release(build)
+            for snapshot in build.temporary:
+                await self._trees.discard(snapshot)
 
     async def _record(self, build: Build, command: Command, *, is_recorded: bool) -> None:
         if is_recorded:

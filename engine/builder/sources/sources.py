@@ -136,16 +136,20 @@ class Sources:
         return response
 
     async def _download(self, vertex: Vertex, build: Build) -> tuple[Result, Pin]:
-        """Fetch a repository or a URL, once in a build."""
+        """Fetch a repository or a URL, once for the build that has defined it and all that build on it."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
         attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
         key = make_vertex(replace(source, attributes=attributes)).digest
-        if key not in build.downloads:
-            fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
-            async with guarding(self._store, self._drivers.egress, self._egress_list, build, key) as guard:
-                build.downloads.setdefault(key, await fetch(build, vertex, guard))
-        return build.downloads[key]
+        if key in build.downloads:
+            return build.downloads[key]
+        origin = build.origin_of(vertex.digest)
+        async with origin.sharing.download_locks.hold(key):
+            if key not in origin.downloads:
+                fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
+                async with guarding(self._store, self._drivers.egress, self._egress_list, build, key) as guard:
+                    origin.downloads.setdefault(key, await fetch(origin, vertex, guard))
+        return build.downloads.setdefault(key, origin.downloads[key])
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
         """Return a context from the request, without the files that its `.dockerignore` excludes."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.builds.classic import write
 from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
@@ -58,3 +59,17 @@ FROM base
     bake(engine, tmp_path, "third")
     lines = engine.out("run", "--rm", "third", "sh", "-c", "head -1 /download; cat /first /later").splitlines()
     assert lines == ["sesame", "sesame /run/buildkit/ssh_agent.0"]
+
+
+def test_linked_targets_get_the_same_download(engine: Engine, tmp_path: Path, url: str) -> None:
+    targets = {
+        "first": {"target": "first", "tags": ["first"]},
+        "second": {"contexts": {"base": "target:first"}, "tags": ["second"]},
+    }
+    dockerfile = f"FROM busybox AS first\nADD {url} /\nFROM base\nCOPY Dockerfile /\n"
+    write(tmp_path, {"Dockerfile": dockerfile, "bake.json": json.dumps({"target": targets})})
+    install_buildx(engine)
+    bake(engine, tmp_path, *targets)
+    first, second = (engine.out("run", "--rm", name, "cat", "/download") for name in targets)
+    assert first == second
+    settled_without_leaks(engine, besides=TRASH)
