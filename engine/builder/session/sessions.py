@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TypeVar
 
 import msgspec
@@ -29,6 +29,7 @@ from engine.formats.llb.graph import Vertex
 from engine.formats.llb.operations import Source
 from engine.lib.clock import Clock
 from engine.lib.concurrency.background import background_nursery
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
@@ -125,6 +126,7 @@ class Sessions:
         self._entropy = entropy
         self._connected: dict[str, Session] = {}
         self._arrived = Notifier()
+        self._receiving = KeyedLocks()
         self._source_cache = source_cache
 
     async def serve(
@@ -301,13 +303,15 @@ class Sessions:
         metadata = [("dir-name", name)]
         for field, values in fields.items():
             metadata += grpc.strings(values, field)
-        async with self._transfer(session, _FILES, metadata) as peer:
+        is_incremental = source.attributes.get("local.differ") != "none"
+        # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
+        is_trusted = session.shared_key and build.options.get("no-cache") != ""
+        # The targets of a bake file ask one session for the same files. They take turns, so only the first gets them.
+        turn = self._receiving.hold((session.id, key)) if is_incremental and is_trusted else nullcontext()
+        async with turn, self._transfer(session, _FILES, metadata) as peer:
             snapshot = self._entropy.hex_id()
             started_at = self._clock.now_ns()
-            is_incremental = source.attributes.get("local.differ") != "none"
             last = self._source_cache.take(build, key) if is_incremental else None
-            # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
-            is_trusted = session.shared_key and build.options.get("no-cache") != ""
             previous = last.snapshot if last and is_trusted else None
             build.snapshots.add(snapshot)
 
@@ -323,13 +327,17 @@ class Sessions:
             # Frontends ask in this way for the files that they read themselves: a Dockerfile, a .dockerignore.
             preload = () if is_incremental else fields["followpaths"]
             received = await self._trees.synchronize(snapshot, previous, peer, show, preload)
+            changed = last.changed if last and last.session == session.id else None
             if received.changed:
                 changed = ChangedFiles(folder=_short_hash(key), count=received.changed, names=received.names)
+            if changed is not None:
                 build.changed.append(changed)
             if not is_incremental:
                 build.temporary_snapshot(snapshot)
             elif received.is_new:
-                self._source_cache.keep(build, key, CachedSource(snapshot=snapshot))
+                self._source_cache.keep(
+                    build, key, CachedSource(snapshot=snapshot, session=session.id, changed=changed)
+                )
             else:
                 assert previous is not None, "only what was there can be unchanged"
                 snapshot = previous

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from engine.aggregates.builder.build import ChangedFiles
 from engine.builder.build import Build
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID
 from engine.lib.clock import Clock
@@ -22,10 +23,13 @@ SOURCES_MAX = 128
 class CachedSource(msgspec.Struct, frozen=True, kw_only=True):
     """The snapshot of a build context or a download.
 
-    The other fields are set only for a download; `changed_at` is a Unix time in ns.
+    A context has the `session` that has sent it, and the files that had `changed` then. The other fields are set only
+    for a download; `changed_at` is a Unix time in ns.
     """
 
     snapshot: SnapshotID
+    session: str = ""
+    changed: ChangedFiles | None = None
     etag: str = ""
     digest: str = ""
     changed_at: int = 0

@@ -73,3 +73,25 @@ def test_linked_targets_get_the_same_download(engine: Engine, tmp_path: Path, ur
     first, second = (engine.out("run", "--rm", name, "cat", "/download") for name in targets)
     assert first == second
     settled_without_leaks(engine, besides=TRASH)
+
+
+def bytes_read() -> int:
+    """Return how much this process and its finished children, such as buildx, have read."""
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
+def test_a_changed_file_of_a_common_context_is_sent_once(engine: Engine, tmp_path: Path) -> None:
+    targets = {
+        "first": {"target": "first", "tags": ["first"]},
+        **{name: {"contexts": {"base": "target:first"}, "tags": [name]} for name in ("second", "third", "fourth")},
+    }
+    dockerfile = "FROM scratch AS first\nCOPY data /\nFROM base\n"
+    write(tmp_path, {"Dockerfile": dockerfile, "data": "", "bake.json": json.dumps({"target": targets})})
+    install_buildx(engine)
+    bake(engine, tmp_path, *targets)
+    (tmp_path / "data").write_bytes(bytes(size := 32 << 20))
+    before = bytes_read()
+    bake(engine, tmp_path, *targets)
+    assert size <= bytes_read() - before < 2 * size
+    for name in targets:
+        assert "have changed\n" not in engine.replay("why-rebuilt", name).stdout, "the file is not named"
