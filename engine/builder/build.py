@@ -117,6 +117,7 @@ class Sharing(msgspec.Struct, kw_only=True):
         linked_since: The earliest start of the linked builds, for each vertex that they have in common.
         origins: For each vertex of its inputs, the build that has defined it.
         borrowers: For each vertex that it has defined, the sessions of the builds that have it in an input.
+        siblings: The builds whose client has named one of the same sessions, as for a common context of a bake file.
     """
 
     group: str
@@ -126,6 +127,7 @@ class Sharing(msgspec.Struct, kw_only=True):
     linked_since: dict[Digest, int] = {}
     origins: dict[Digest, Build] = {}
     borrowers: dict[Digest, list[str]] = {}
+    siblings: set[Build] = set()
 
 
 class Build:
@@ -219,7 +221,8 @@ class Build:
     def sessions_for(self, vertex: Digest) -> tuple[str, ...]:
         """Return the sessions that are asked, in this order, for the secrets and ssh agents of a vertex."""
         origin = self.origin_of(vertex)
-        return (origin.session, *origin.sharing.borrowers.get(vertex, ()))
+        siblings = sorted(sibling.session for sibling in origin.sharing.siblings if vertex in sibling.vertices)
+        return tuple(dict.fromkeys((origin.session, *origin.sharing.borrowers.get(vertex, ()), *siblings)))
 
     def imported_mount(self, name: str) -> ImportedStep | None:
         """Return a cache mount from the first imported cache that has it."""

@@ -277,6 +277,10 @@ class Bridge:
         self._dependencies.caches.share(linked)
         for graph in inputs:
             self._record_origins(graph, linked)
+        for build in active:
+            if build is not self._build and build.named_sessions & self._build.named_sessions:
+                build.sharing.siblings.add(self._build)
+                self._build.sharing.siblings.add(build)
 
     def _record_origins(self, graph: Graph, linked: Sequence[Build]) -> None:
         """Note where an input's vertices come from, so that it does not matter which build reaches them first."""

@@ -95,3 +95,30 @@ def test_a_changed_file_of_a_common_context_is_sent_once(engine: Engine, tmp_pat
     assert size <= bytes_read() - before < 2 * size
     for name in targets:
         assert "have changed\n" not in engine.replay("why-rebuilt", name).stdout, "the file is not named"
+
+
+def test_a_common_step_has_the_secret_that_only_one_target_has(engine: Engine, tmp_path: Path) -> None:
+    """The step before it waits until that target has begun. Another target stands in between, so it begins last."""
+    meeting = "RUN --mount=type=cache,target=/common"
+    dockerfile = f"""FROM busybox AS first
+COPY Dockerfile /
+FROM base AS between
+FROM base AS common
+{meeting} until [ -e /common/begun ]; do sleep 0.05; done
+RUN --mount=type=secret,id=token cat /run/secrets/token > /seen || true
+FROM busybox AS begin
+{meeting} touch /common/begun /begun
+FROM common
+COPY --from=begin /begun /
+"""
+    on_first = {"contexts": {"base": "target:first"}}
+    targets = {
+        "first": {"target": "first"},
+        "between": {"target": "between", **on_first},
+        **{name: {"target": "common", **on_first} for name in ("lint", "test", "docs")},
+        "release": {"contexts": {"base": "target:between"}, "secret": ["id=token,src=token"], "tags": ["release"]},
+    }
+    write(tmp_path, {"Dockerfile": dockerfile, "token": "sesame", "bake.json": json.dumps({"target": targets})})
+    install_buildx(engine)
+    bake(engine, tmp_path, *targets)
+    assert engine.out("run", "--rm", "release", "cat", "/seen") == "sesame"
