@@ -74,7 +74,7 @@ def summary(
         "Status": status_text(state, now_ns),
         "HostConfig": {"NetworkMode": state.host.network_mode},
         "NetworkSettings": {"Networks": {name: endpoint | _ONLY_IN_INSPECT for name, endpoint in endpoints.items()}},
-        "Mounts": [mount_row(point) for point in state.listed_mounts if point.type != "tmpfs" or point.from_spec],
+        "Mounts": _mount_rows(state),
     }
     if state.host.annotations and api_version >= (1, 46):
         row["HostConfig"]["Annotations"] = dict(state.host.annotations)
@@ -131,14 +131,30 @@ def _binding(port: PublishedPort) -> dict[str, str]:
     return {"HostIp": port.host_ip, "HostPort": str(port.host_port or "")}
 
 
-def mount_row(point: MountPoint) -> dict[str, Any]:
+def _mount_rows(state: ContainerState) -> list[dict[str, Any]]:
+    """Return `Mounts`. As in moby, the volume for `VOLUME data` has the relative destination `data`.
+
+    Compose looks for a destination among the image's volumes. If it is not there, the next container gets an empty one.
+    """
+    relative_paths = (posixpath.normpath(path) for path in state.config.volumes or () if not path.startswith("/"))
+    declared = {f"/{path}": path for path in relative_paths if f"/{path}" not in (state.config.volumes or ())}
+    rows = []
+    for point in state.listed_mounts:
+        if point.anonymous and not point.from_spec:
+            rows.append(_mount_row(point, declared.get(point.destination, point.destination)))
+        elif point.type != "tmpfs" or point.from_spec:
+            rows.append(_mount_row(point, point.destination))
+    return rows
+
+
+def _mount_row(point: MountPoint, destination: str) -> dict[str, Any]:
     """Return one element of `Mounts`."""
     row: dict[str, Any] = {"Type": point.type}
     if point.name:
         row["Name"] = point.name
     elif point.type == "image":
         row["Name"] = point.source
-    row |= {"Source": point.source, "Destination": point.destination}
+    row |= {"Source": point.source, "Destination": destination}
     if point.driver:
         row["Driver"] = point.driver
     return row | {"Mode": point.mode, "RW": point.rw, "Propagation": point.propagation}
@@ -280,7 +296,7 @@ def inspection(
         "ExecIDs": ids or None,
         "HostConfig": _host_config(state, daemon, links, api_version),
         "GraphDriver": {"Data": dict(graph) or None, "Name": storage_driver},
-        "Mounts": [mount_row(point) for point in state.listed_mounts if point.type != "tmpfs" or point.from_spec],
+        "Mounts": _mount_rows(state),
         "Config": _config(state, env, api_version),
         "NetworkSettings": _network_settings(state, networks, api_version),
     }

@@ -382,3 +382,13 @@ def test_up_fails_if_a_dependency_keeps_crashing(project: Project) -> None:
     assert done.returncode == 1
     assert "dependency failed to start: container shop-db-1 is unhealthy" in done.stderr
     assert project.rows()["shop-web-1"]["State"] == "created"
+
+
+def test_a_service_does_not_lose_the_files_of_a_relative_volume(engine: Engine, project: Project) -> None:
+    """As with dockerd, Compose passes the relative path on, and the new container is refused."""
+    engine.cli("commit", "--change=VOLUME data", engine.out("create", "busybox"), "relative")
+    project.write(compose="services: {app: {image: relative, init: true, command: sleep 1000}}")("up", "-d")
+    project("exec", "app", "touch", "/data/row")
+    project("up", "-d", "--force-recreate", check=False)
+    project("start")
+    assert project("exec", "app", "ls", "/data") == "row"

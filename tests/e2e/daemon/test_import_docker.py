@@ -292,8 +292,8 @@ def test_a_volume_with_a_relative_path_keeps_its_files(move: Move) -> None:
         docker.cli("run", f"--name={name}", "--net=none", *options, "app:1", "sh", "-c", script)
     move.run("import-docker")
     assert [move.engine.out("start", "-a", name) for name in ("anonymous", "covered")] == 2 * ["run\nrun"]
-    for name in ("anonymous", "covered"):
-        assert [each["Destination"] for each in move.engine.json(f"/containers/{name}/json")["Mounts"]] == ["/data"]
+    for name, path in (("anonymous", "data"), ("covered", "/data")):
+        assert [each["Destination"] for each in move.engine.json(f"/containers/{name}/json")["Mounts"]] == [path]
 
 
 def test_a_volume_whose_options_were_edited_has_the_same_files_as_in_docker(move: Move, tmp_path: Path) -> None:
