@@ -8,11 +8,14 @@ import os
 import random
 import shutil
 import stat
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
+import trio
 import zstandard
+from trio.testing import wait_all_tasks_blocked
 
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
@@ -29,6 +32,7 @@ from engine.formats.llb.operations import (
     Symlink,
     User,
 )
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.reactors.image.commit import EMPTY_TAR
 from tests.support.storage.build_trees import BASE, CONTEXT, NEXT, PARTS, STEP, archive, copy, names, unclaimed, where
@@ -433,3 +437,17 @@ async def test_a_zstd_archive_that_is_cut_between_two_files_is_refused(
     assert await trees.read((STEP,), ["last"]) == {"last": b"2"}
     with pytest.raises(DriverError, match="unexpected EOF"):
         await trees.edit(NEXT, (), [copy("cut", "/", unpack=True)], [(CONTEXT,)])
+
+
+async def test_a_cache_mount_is_made_again_if_its_removal_waits_for_the_disk(trees: LinuxBuildTrees) -> None:
+    path = await trees.cache_directory("apt", (), "")
+    disk_is_free = threading.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(on_disk, disk_is_free.wait)
+        await wait_all_tasks_blocked()
+        nursery.start_soon(trees.discard_cache, "apt")
+        await wait_all_tasks_blocked()
+        nursery.start_soon(trees.cache_directory, "apt", (), "")
+        await wait_all_tasks_blocked()
+        disk_is_free.set()
+    assert await trio.Path(path).is_dir()

@@ -141,7 +141,7 @@ class LinuxBuildTrees:
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
         directory = self._cache(name)
-        if not os.path.isdir(directory):
+        if not await on_disk(os.path.isdir, directory):  # A prune may have queued its removal in that thread.
             await self._make_cache(name, directory, tree, selector)
         with as_driver_error("use cache mount"):
             # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
