@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import mmap
 import os
@@ -22,6 +23,7 @@ from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCop
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.storage.tree.mirroring import Mirror
 from engine.drivers.linux.storage.tree.reverting import Reversion
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.lib.errors import DriverError, ErrorKind
@@ -466,6 +468,51 @@ def test_a_file_that_only_the_cache_of_a_share_still_has_is_restored(config: Pat
         (server / "queue").unlink()
         Reversion(str(tmp_path / "snapshot"), str(config), None).final_pass()
     assert os.listdir(server) == ["queue"]
+
+
+NFS4_ACL = "system.nfs4_acl"
+
+
+def imitate_nfs4_acls(share: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give every file in a folder an ACL that can be replaced but not removed. Not every kernel has NFS."""
+    listxattr, getxattr, setxattr = os.listxattr, os.getxattr, os.setxattr
+
+    def names(path: str, **_: bool) -> list[str]:
+        return [NFS4_ACL] if Path(path).resolve().is_relative_to(share) else listxattr(path)
+
+    def read(path: str, name: str, **_: bool) -> bytes:
+        if name != NFS4_ACL:
+            return getxattr(path, name)
+        return getxattr(path, "user.acl") if "user.acl" in listxattr(path) else b"as the mode"
+
+    def write(path: str, name: str, value: bytes, **_: bool) -> None:
+        setxattr(path, "user.acl" if names(path) == [NFS4_ACL] else name, value)
+
+    def remove(path: str, _: str) -> None:
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), path)
+
+    for call, imitation in {"listxattr": names, "getxattr": read, "setxattr": write, "removexattr": remove}.items():
+        monkeypatch.setattr(os, call, imitation)
+
+
+def test_a_folder_on_nfs4_is_restored_with_its_acls(
+    config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imitate_nfs4_acls(config, monkeypatch)
+    for name in ("deleted", "opened", "untouched"):
+        (config / name).write_text("old")
+        os.setxattr(config / name, NFS4_ACL, b"only alice")
+    (snapshot := tmp_path / "snapshot").mkdir()
+    Mirror(str(config), str(snapshot), lambda _: None).final_pass()
+    (config / "deleted").unlink()
+    for path in (config, config / "opened"):
+        os.setxattr(path, NFS4_ACL, b"everyone")
+
+    reversion = Reversion(str(snapshot), str(config), None)
+    assert list(reversion.changes()) == [("C", b"/"), ("D", b"/deleted"), ("C", b"/opened")]
+    reversion.final_pass()
+    assert [os.getxattr(path, NFS4_ACL) for path in config.iterdir()] == [b"only alice"] * 3
+    assert os.getxattr(config, NFS4_ACL) == b"as the mode"
 
 
 @contextmanager

@@ -42,6 +42,7 @@ from engine.drivers.linux.storage.tree.walking import (
     entries_below,
     open_below,
 )
+from engine.drivers.linux.storage.tree.xattrs import save_nfs4_acl
 from engine.drivers.linux.supervisor.kernel import filesystem_type
 from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
@@ -299,6 +300,7 @@ class Mirror:
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", status, _EXACT, follow=True)
+        save_nfs4_acl(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}")
 
 
 def _bytes_to_copy(directory: int, path: bytes | None, status: os.stat_result) -> int:

@@ -19,7 +19,7 @@ from engine.drivers.linux.storage.tree.mirroring import (
 )
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, ENTRY, FILE, Walk
-from engine.drivers.linux.storage.tree.xattrs import is_data, list_xattrs
+from engine.drivers.linux.storage.tree.xattrs import NFS4_ACL_XATTR, is_data, list_xattrs, nfs4_acl_to_restore
 
 
 class Reversion(Mirror):
@@ -104,6 +104,8 @@ class Reversion(Mirror):
             for name in present:  # All of them, because old and new values may not fit side by side.
                 os.removexattr(path, name)
             copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
+        if acl := _acl_to_restore(source, target):
+            os.setxattr(path, NFS4_ACL_XATTR, acl)
         if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
             try:
                 os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
@@ -133,6 +135,8 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
         status = os.fstat(before)
         if _attributes(before) != _attributes(now) or status.st_size != os.fstat(now).st_size:
             return False
+        if _acl_to_restore(before, now):
+            return False
         if stat.S_ISLNK(status.st_mode):
             return os.readlink(b"", dir_fd=before) == os.readlink(b"", dir_fd=now)
     if not stat.S_ISREG(status.st_mode):
@@ -143,7 +147,11 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
 
 def _has_other_attributes(snapshot: int, present: int) -> bool:
     """Compare two directories without their times, which only tell that entries have changed."""
-    return _attributes(snapshot)[1:] != _attributes(present)[1:]
+    return _attributes(snapshot)[1:] != _attributes(present)[1:] or bool(_acl_to_restore(snapshot, present))
+
+
+def _acl_to_restore(snapshot: int, present: int) -> bytes | None:
+    return nfs4_acl_to_restore(f"/proc/self/fd/{snapshot}", f"/proc/self/fd/{present}")
 
 
 def _attributes(fd: int) -> tuple[object, ...]:

@@ -18,11 +18,16 @@ DIGEST_XATTR = _SPACE + b"ishmael.sha256"
 """The SHA-256 of a file that a client sent, stored when it was received. It is used only for a snapshot received
 as a whole, because a copy elsewhere may have changed."""
 _PRIVATE = (OVERLAY_PREFIX, _SPACE + b"ishmael.", b"security.selinux")
+NFS4_ACL_XATTR = "system.nfs4_acl"
+"""Every file on NFSv4 has one, if only to repeat its mode. It cannot be removed, and a local disk cannot hold it."""
+_NFS4_ACLS = (b"system.nfs4_acl", b"system.nfs4_dacl", b"system.nfs4_sacl")
+_SAVED_ACL_XATTR = os.fsdecode(_SPACE + b"ishmael.nfs4_acl")
+"""The name under which a snapshot has the NFSv4 ACL of its original."""
 
 
 def is_private(name: str | bytes) -> bool:
     """Whether an attribute is no part of a file's content: it is not copied, exported or accepted from outside."""
-    return os.fsencode(name).startswith(_PRIVATE)
+    return os.fsencode(name).startswith(_PRIVATE) or os.fsencode(name) in _NFS4_ACLS
 
 
 def is_data(name: str | bytes) -> bool:
@@ -38,3 +43,21 @@ def list_xattrs(file: str | int, *, follow: bool = True) -> list[str]:
         if error.errno != errno.ENOTSUP:
             raise
         return []
+
+
+def save_nfs4_acl(original: str, copy: str) -> None:
+    """Record a file's NFSv4 ACL, if it has one, on its copy in a snapshot."""
+    if NFS4_ACL_XATTR in list_xattrs(original):
+        try:
+            os.setxattr(copy, _SAVED_ACL_XATTR, os.getxattr(original, NFS4_ACL_XATTR))
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EPERM):  # A special file cannot have a `user.` attribute.
+                raise
+
+
+def nfs4_acl_to_restore(copy: str, present: str) -> bytes | None:
+    """Return the NFSv4 ACL that a snapshot has recorded, if the present file has another one."""
+    if _SAVED_ACL_XATTR not in list_xattrs(copy) or NFS4_ACL_XATTR not in list_xattrs(present):
+        return None
+    saved = os.getxattr(copy, _SAVED_ACL_XATTR)
+    return None if saved == os.getxattr(present, NFS4_ACL_XATTR) else saved
