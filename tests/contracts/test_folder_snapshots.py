@@ -515,6 +515,20 @@ def test_a_folder_on_nfs4_is_restored_with_its_acls(
     assert os.getxattr(config, NFS4_ACL) == b"as the mode"
 
 
+def test_a_file_that_a_reader_has_open_on_nfs_is_restored(config: Path, tmp_path: Path) -> None:
+    (snapshot := tmp_path / "snapshot").mkdir()
+    (snapshot / "log").write_text("old")
+    (placeholder := config / ".nfs000000000000001700000002").write_text("old and new")
+    subprocess.run(["mount", "--bind", placeholder, placeholder], check=True)  # It is then as busy as on NFS.
+    try:
+        reversion = Reversion(str(snapshot), str(config), None)
+        reversion.make_room()
+        reversion.final_pass()
+    finally:
+        subprocess.run(["umount", "--lazy", placeholder], check=True)
+    assert (config / "log").read_text() == "old"
+
+
 @contextmanager
 def leased(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", LEASE_HOLDER], cwd=folder, stdout=subprocess.PIPE) as holder:
