@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.lib.errors import DriverError
 from tests.support.servers.share import mounted_share
 
@@ -41,6 +42,14 @@ async def test_a_dead_share_fails_only_its_own_paths(tmp_path: Path, monkeypatch
         assert await exists(tmp_path)
         share.answering.set()
         assert await exists(share.path)
+
+
+async def test_a_bind_source_that_cannot_be_examined_is_not_called_missing(tmp_path: Path) -> None:
+    with mounted_share(tmp_path / "share") as share:
+        share.disconnect()
+        with pytest.raises(DriverError, match="transport endpoint is not connected") as failure:
+            await LinuxHostPaths(None).ensure(str(share.path), create=False)
+    assert failure.value.retriable
 
 
 @pytest.mark.parametrize("name", ["loop", "missing/a", "a" * 300, "a/" * 3000, "\0"])

@@ -32,15 +32,12 @@ class LinuxHostPaths:
         return await user_paths.unresponsive_mounts(paths, timeout_s)
 
     def _ensure(self, path: str, *, create: bool) -> None:
-        if os.path.exists(path):
+        problem = _problem_of_source(path)
+        if not problem:
             return
         if not create:
-            raise DriverError(
-                "bind",
-                f'invalid mount config for type "bind": bind source path does not exist: {path}',
-                kind=ErrorKind.INVALID,
-                retriable=True,
-            )
+            message = f'invalid mount config for type "bind": {problem}'
+            raise DriverError("bind", message, kind=ErrorKind.INVALID, retriable=True)
         try:
             self._make(path)
         except OSError as error:
@@ -82,6 +79,17 @@ class LinuxHostPaths:
     async def relabel(self, path: str, label: str) -> None:
 
         await user_paths.run_apart(path, partial(relabel, path, label), math.inf)  # a large tree takes hours
+
+
+def _problem_of_source(path: str) -> str:
+    """Return why a path cannot be bound; "" if it can."""
+    try:
+        os.stat(path)
+    except (FileNotFoundError, ValueError):
+        return f"bind source path does not exist: {path}"
+    except OSError as error:
+        return f"stat {path}: {os.strerror(error.errno or 0).lower()}"
+    return ""
 
 
 def _owner_of(path: str) -> tuple[int, int]:
