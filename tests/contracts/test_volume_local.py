@@ -352,6 +352,25 @@ async def test_a_volume_in_use_is_mounted_again_after_its_plugin_has_restarted(t
     assert not is_mount_point(data)
 
 
+@pytest.mark.parametrize("is_plugged", [False, True])
+async def test_a_volume_in_use_gets_no_further_user_while_its_share_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_plugged: bool
+) -> None:
+    (tmp_path / "plugin").mkdir()
+    volumes = PluggedVolumes(DataRootLayout(str(tmp_path)), Workers(), None, OnePlugin(tmp_path / "plugin"), "engine")
+    options = {PLUGIN: "shelf"} if is_plugged else {"type": "none", "o": "bind", "device": f"{tmp_path}/plugin/volume"}
+    try:
+        with mounted_share(tmp_path / "plugin/volume") as share:
+            await volumes.mount(NAME, options)
+            share.answering.clear()
+            monkeypatch.setattr(user_paths, "TIMEOUT_S", 0.2)
+            monkeypatch.setattr(user_paths, "_PROBE_S", 0.01)
+            with pytest.raises(DriverError, match="does not answer"):
+                await volumes.mount(NAME, options)
+    finally:
+        await volumes.unmount(NAME, options)
+
+
 def test_a_rootless_engine_binds_a_folder_of_a_nosuid_file_system_read_only(tmp_path: Path) -> None:
     mount = (
         "from engine.drivers.linux.volume import local, options\n"

@@ -138,7 +138,13 @@ async def _answers(mount: str, timeout_s: float) -> bool:
 
 
 async def is_disconnected(path: str) -> bool:
-    """Whether a path is on a FUSE mount whose server has ended. Unlike a silent one, it never works again."""
+    """Whether a path is on a FUSE mount whose server has ended. Unlike a silent one, it never works again.
+
+    Raises:
+        DriverError: The file system is silent.
+    """
+    with contextlib.suppress(OSError):  # Not `statvfs`, which can take minutes on a healthy share of a cloud.
+        await access(path, partial(os.stat, path))
     with trio.move_on_after(_PROBE_S):  # The kernel reports this at once.
         try:
             await access(path, partial(os.statvfs, path))
