@@ -195,7 +195,7 @@ class Reactors:
             store, settings, self.images, adjuster, parts.removal_delay, mounts, drivers.plugins
         )
         self.container_operations = ContainerOperations(
-            store, settings, parts.removal_delay, self.deployments, self.retention
+            store, settings, parts.removal_delay, self.deployments, self.retention, parts.storage.mounts
         )
         self.host_checks = HostChecks(store, parts.storage, parts.devices, drivers.process_table, drivers.snapshots)
         files = FileChecks(store, drivers.blobs, drivers.layers, drivers.volumes, drivers.kept_files, self.placements)

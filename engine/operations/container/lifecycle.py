@@ -46,6 +46,7 @@ from engine.reactors.container.start_stop import (
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.settings import LiveSettings
 from engine.reactors.volume.freezing import wait_if_paused_by_snapshot
+from engine.reactors.volume.mounts import VolumeMounts
 
 AUTO_REMOVAL_WAIT_S = 10.0
 """How long a failed start waits for the removal of a container with `--rm`."""
@@ -69,12 +70,14 @@ class ContainerOperations:
         removal_delay: RemovalDelay,
         deployments: DeploymentHistory,
         retention: RetentionPolicy,
+        mounts: VolumeMounts,
     ) -> None:
         self._store = store
         self._settings = settings
         self._removal_delay = removal_delay
         self._deployments = deployments
         self._retention = retention
+        self._mounts = mounts
         self._stops: dict[ContainerID, _Stop] = {}
         """The last stop of each container by a client. Compose stops a container before it removes it."""
 
@@ -158,6 +161,7 @@ class ContainerOperations:
         if state.host.auto_remove and state.status is Status.REMOVING:
             with trio.move_on_after(AUTO_REMOVAL_WAIT_S):
                 await self.wait_for_removal(container_id)
+                await self._mounts.wait_for_release(state)
                 await trio.sleep(WAITERS_HEAD_START_S)
 
     # -- stop, restart, kill -------------------------------------------------------------------------------------------
@@ -265,6 +269,7 @@ class ContainerOperations:
         if after.run == run and after.unkillable:
             reason = f"tried to kill container, but did not receive an exit event: {after.unkillable}"
             raise Rejected(Reason.SYSTEM, f"{error_prefix}{reason}")
+        await self._mounts.wait_for_release(state)
 
     async def wait(self, state: ContainerState, condition: str) -> ContainerState:
         """Wait as `docker wait` does, and return the state with the exit code.
@@ -277,12 +282,14 @@ class ContainerOperations:
         until = partial(self._store.pump.until, CONTAINER, state.container_id)
         match condition:
             case "next-exit":
-                return await until(lambda now: now.exits > state.exits)
+                ended = await until(lambda now: now.exits > state.exits)
             case "removed":
                 self._removal_delay.skip(state.container_id)
-                return await until(lambda now: now.status in (Status.REMOVED, Status.ABSENT))
+                ended = await until(lambda now: now.status in (Status.REMOVED, Status.ABSENT))
             case _:
-                return await until(is_stopped)
+                ended = await until(is_stopped)
+        await self._mounts.wait_for_release(state)
+        return ended
 
     # -- pause, rename, update -----------------------------------------------------------------------------------------
 

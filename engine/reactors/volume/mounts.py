@@ -54,6 +54,8 @@ class VolumeMounts:
         self._files = files
         self._volumes = volumes
         self._temporary_users: Counter[VolumeName] = Counter()
+        self._next_release: dict[VolumeName, trio.Event] = {}
+        """For each volume that may be mounted: set when the next attempt to release it has ended."""
 
     async def check_removable(self, volume: VolumeState) -> None:
         """Raise DriverError if the volume's disk is missing, or if somebody has mounted a file system in it."""
@@ -66,6 +68,8 @@ class VolumeMounts:
     async def mount(self, name: VolumeName) -> None:
         """Make a volume ready for a user that `in_use` already counts. Raises DriverError."""
         volume = self._store.views.volumes.get(name)
+        if volume is not None and volume.local_options:
+            self._next_release.setdefault(name, trio.Event())
         await self._volumes.mount(name, volume.opened(self._store.vault.decrypt).local_options if volume else {})
 
     def needing_mount(self, state: ContainerState) -> tuple[VolumeName, ...]:
@@ -86,8 +90,21 @@ class VolumeMounts:
     async def release(self, name: VolumeName) -> None:
         """Unmount a volume that is no longer in use. Idempotent; raises DriverError."""
         volume = self._store.views.volumes.get(name)
-        if volume is not None and volume.status is VolumeStatus.READY:
-            await self._volumes.unmount(name, volume.local_options, unless=partial(self._is_used, name))
+        try:
+            if volume is not None and volume.status is VolumeStatus.READY:
+                await self._volumes.unmount(name, volume.local_options, unless=partial(self._is_used, name))
+        finally:
+            if name in self._next_release:
+                self._next_release.pop(name).set()
+            if self._is_used(name):
+                self._next_release[name] = trio.Event()
+
+    async def wait_for_release(self, state: ContainerState) -> None:
+        """Wait until the volumes whose last user was this container are unmounted, but at most RELEASE_S."""
+        with trio.move_on_after(RELEASE_S):
+            for name in self.needing_mount(state):
+                if name in self._next_release and not self._is_used(name):
+                    await self._next_release[name].wait()
 
     async def release_all(self) -> None:
         """Unmount all unused volumes. Those that fail or take too long stay mounted, and are logged."""

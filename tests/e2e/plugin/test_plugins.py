@@ -85,6 +85,23 @@ def test_a_plugins_volume_is_mounted_from_first_to_last_use(engine: Engine, nas:
     assert os.listdir(tmp_path) == []
 
 
+def test_a_command_that_ends_a_container_returns_after_the_unmount(engine: Engine, nas: Stub) -> None:
+    """Its user may go on to attach the volume on another host."""
+    detached = []
+
+    def detach_slowly(request: object) -> None:
+        time.sleep(0.5)
+        detached.append(request)
+
+    nas.methods["Unmount"] = detach_slowly
+    engine.cli("volume", "create", "-d", "nas", "data")
+    engine.cli("run", "--rm", "-v", "data:/data", "busybox", "true")
+    assert len(detached) == 1
+    engine.cli("run", "-d", "--name", "web", "-v", "data:/data", "busybox", "sleep", "1000")
+    engine.cli("stop", "-t", "0", "web")
+    assert len(detached) == 2
+
+
 def test_plugin_volumes_are_filled_discovered_and_removed_by_force(engine: Engine, nas: Stub, tmp_path: Path) -> None:
     engine.cli("run", "--rm", "--mount", "src=new,dst=/etc,volume-driver=nas", "busybox", "true")
     shutil.copytree(tmp_path / "new", tmp_path / "shared")
