@@ -529,6 +529,25 @@ def test_a_file_that_a_reader_has_open_on_nfs_is_restored(config: Path, tmp_path
     assert (config / "log").read_text() == "old"
 
 
+def test_a_file_is_copied_and_compared_if_its_share_cannot_find_its_holes(
+    config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lseek = os.lseek
+
+    def seek_like_cifs(fd: int, offset: int, whence: int) -> int:
+        if whence in (os.SEEK_DATA, os.SEEK_HOLE):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return lseek(fd, offset, whence)
+
+    monkeypatch.setattr(os, "lseek", seek_like_cifs)
+    (config / "disk").write_text("data")
+    (snapshot := tmp_path / "snapshot").mkdir()
+    Mirror(str(config), str(snapshot), lambda _: None).final_pass()
+    assert (snapshot / "disk").read_text() == "data"
+    rewrite(config / "disk", "DATA")
+    assert list(Reversion(str(snapshot), str(config), None).changes()) == [("C", b"/disk")]
+
+
 @contextmanager
 def leased(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", LEASE_HOLDER], cwd=folder, stdout=subprocess.PIPE) as holder:

@@ -22,6 +22,8 @@ _COPY_BYTES = 1 << 24
 _COMPARE_BYTES = 1 << 20
 _SMALL_BYTES = 32 << 10
 """A smaller file is read and written: two system calls instead of four, and few blocks that could be shared."""
+_HOLES_UNKNOWN = errno.EIO
+"""How CIFS can answer a search for holes. The rest of the file then counts as data; reading it reports a real fault."""
 
 
 class Copy:
@@ -181,7 +183,7 @@ def copy_extents(reader: int, writer: int, on_copied: Callable[[int], None] | No
     size = os.fstat(reader).st_size
     position = 0
     while (position := next_data(reader, position, size)) < size:
-        end = os.lseek(reader, position, os.SEEK_HOLE)
+        end = _next_hole(reader, position, size)
         while position < end and (copied := _copy_range(reader, writer, position, min(end - position, _COPY_BYTES))):
             position += copied
             if on_copied is not None:
@@ -195,7 +197,18 @@ def next_data(fd: int, offset: int, size: int) -> int:
     try:
         return os.lseek(fd, offset, os.SEEK_DATA) if offset < size else size
     except OSError as error:
+        if error.errno == _HOLES_UNKNOWN:
+            return offset
         if error.errno != errno.ENXIO:
+            raise
+        return size
+
+
+def _next_hole(fd: int, offset: int, size: int) -> int:
+    try:
+        return os.lseek(fd, offset, os.SEEK_HOLE)
+    except OSError as error:
+        if error.errno != _HOLES_UNKNOWN:
             raise
         return size
 
