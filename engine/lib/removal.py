@@ -105,7 +105,8 @@ def _remove_directory(parent: int, name: str | bytes, top: int | None, depth: in
 def _empty(fd: int, top: int, depth: int) -> None:
     # A container can nest directories without limit, so very deep ones are moved to the top and deleted from there.
     while True:
-        with os.scandir(fd) as entries:
+        # Opened anew, because on CIFS an open directory repeats its first listing.
+        with closing_fd(os.open(".", _LISTED_DIR, dir_fd=fd)) as listed, os.scandir(listed) as entries:
             children = [
                 (entry.name, entry.is_dir(follow_symlinks=False)) for entry in islice(entries, _REMOVED_AT_ONCE)
             ]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -36,3 +38,22 @@ def test_a_bind_of_the_same_file_system_is_not_entered(tmp_path: Path, foreign: 
     finally:
         subprocess.run(["umount", tmp_path / mount_point], check=True)
     assert (foreign / "file").read_text() == "precious"
+
+
+def test_a_tree_is_removed_if_an_open_directory_repeats_its_first_listing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scandir = os.scandir
+    listings = {}
+
+    def scan_like_cifs(fd: int) -> object:
+        if os.get_blocking(fd):  # The flag tells a directory that was listed from a new one with the same number.
+            os.set_blocking(fd, False)
+            listings[fd] = list(scandir(fd))
+        return nullcontext(listings[fd])
+
+    (tmp_path / "tree/pages").mkdir(parents=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", scan_like_cifs)
+        remove_path(tmp_path / "tree")
+    assert os.listdir(tmp_path) == []
