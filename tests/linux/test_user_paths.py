@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -11,8 +14,12 @@ import pytest
 import trio
 
 from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.runtime.connection import SupervisorError
+from engine.drivers.linux.runtime.start_errors import start_error
+from engine.drivers.linux.volume.folders import find_folder
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.lib.errors import DriverError
+from engine.planning.container.start_failures import is_transient
 from tests.support.servers.share import mounted_share
 
 pytestmark = pytest.mark.root
@@ -50,6 +57,42 @@ async def test_a_bind_source_that_cannot_be_examined_is_not_called_missing(tmp_p
         with pytest.raises(DriverError, match="transport endpoint is not connected") as failure:
             await LinuxHostPaths(None).ensure(str(share.path), create=False)
     assert failure.value.retriable
+
+
+def imitate_automount(point: Path, mount: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with autofs, which not every kernel has, `stat` triggers the mount only if it asks for a directory."""
+    stat = os.stat
+
+    def stat_after_mount(path: str, **options: bool) -> os.stat_result:
+        if path == f"{point}/" and not os.path.ismount(point):
+            mount()
+        return stat(path, **options)
+
+    point.mkdir()
+    monkeypatch.setattr(os, "stat", stat_after_mount)
+
+
+async def test_a_start_is_tried_again_after_a_failed_automount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    imitate_automount(tmp_path / "nas", (tmp_path / "missing server").read_text, monkeypatch)
+    with pytest.raises(DriverError, match="cannot be mounted") as failure:
+        await LinuxHostPaths(None).ensure(f"{tmp_path}/nas", create=True)
+    assert is_transient(failure.value)
+
+
+def test_an_idle_automount_point_is_the_folder_of_its_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mount() -> None:
+        point.rmdir()
+        mounts.enter_context(mounted_share(point))
+
+    imitate_automount(point := tmp_path / "nas", mount, monkeypatch)
+    with ExitStack() as mounts:
+        assert find_folder(str(point), []).identity.endswith(" on share")
+
+
+@pytest.mark.parametrize(("number", "is_tried_again"), [(errno.ESTALE, True), (errno.EINVAL, False)])
+def test_a_start_is_tried_again_if_a_share_fails_in_the_runtime(number: int, is_tried_again: bool) -> None:
+    failure = SupervisorError({"message": os.strerror(number), "errno": number, "exit_code": 0})
+    assert is_transient(start_error("start", "", failure)) == is_tried_again
 
 
 @pytest.mark.parametrize("name", ["loop", "missing/a", "a" * 300, "a/" * 3000, "\0"])

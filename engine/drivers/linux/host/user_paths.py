@@ -153,6 +153,12 @@ async def is_disconnected(path: str) -> bool:
     return False
 
 
+def trigger_automount(path: str) -> None:
+    """Have the share of an idle automount point mounted, which a plain `stat` does not. Blocking. Raises OSError."""
+    with contextlib.suppress(NotADirectoryError):
+        os.stat(f"{path}/")
+
+
 def mount_points() -> list[str]:
     """Return the mount points of this process's mount namespace, in the order of mounting, without touching them.
 

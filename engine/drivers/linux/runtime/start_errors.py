@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 
 import msgspec
 
@@ -13,6 +14,7 @@ CREATE_PREFIX = "failed to create task for container: OCI runtime create failed:
 """Docker's message also names containerd's shim and runc, which are not involved here."""
 START_PREFIX = CREATE_PREFIX + "unable to start container process: "
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
+_ERRORS_OF_SHARES = (errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ETIMEDOUT, errno.EIO)
 
 
 def start_error(operation: str, prefix: str, failure: SupervisorError) -> DriverError:
@@ -37,7 +39,8 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
         )
     code = code or 128
     kind = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
-    return DriverError(operation, prefix + text, kind=kind, errno=failure.errno, exit_code=code)
+    retriable = failure.errno in _ERRORS_OF_SHARES
+    return DriverError(operation, prefix + text, kind=kind, errno=failure.errno, exit_code=code, retriable=retriable)
 
 
 def last_runtime_error(log: str) -> str:

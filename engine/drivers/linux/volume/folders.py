@@ -12,7 +12,7 @@ from pathlib import PurePath
 
 from engine.aggregates.values.volume.folders import Folder, is_within, overlap
 from engine.drivers.linux import libc, mountinfo
-from engine.drivers.linux.host.user_paths import mount_points
+from engine.drivers.linux.host.user_paths import mount_points, trigger_automount
 from engine.drivers.linux.supervisor.kernel import open_without_links
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import is_directory
@@ -28,6 +28,7 @@ _SYSTEM_DIRECTORIES = "/home /media /mnt /opt /srv /tmp /var/cache /var/home /va
 def find_folder(path: str, roots: Sequence[str]) -> Folder:
     """Return the folder at a normalized path, if it can have snapshots. `roots` are the engine's directories."""
     _check_place(path, roots)
+    trigger_automount(path)
     status = os.lstat(path)
     if not is_directory(path):
         raise _refusal(path, "it is not a directory")

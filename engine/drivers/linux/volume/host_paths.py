@@ -34,6 +34,7 @@ class LinuxHostPaths:
     def _ensure(self, path: str, *, create: bool) -> None:
         problem = _problem_of_source(path)
         if not problem:
+            _mount_if_idle(path)
             return
         if not create:
             message = f'invalid mount config for type "bind": {problem}'
@@ -90,6 +91,15 @@ def _problem_of_source(path: str) -> str:
     except OSError as error:
         return f"stat {path}: {os.strerror(error.errno or 0).lower()}"
     return ""
+
+
+def _mount_if_idle(path: str) -> None:
+    """Trigger an automount now. A worker cannot, and the runtime reports its failure like a missing command."""
+    try:
+        user_paths.trigger_automount(path)
+    except OSError as error:
+        message = f"the file system at {path} cannot be mounted: {os.strerror(error.errno or 0).lower()}"
+        raise DriverError("bind", message, retriable=True) from error
 
 
 def _owner_of(path: str) -> tuple[int, int]:

@@ -114,8 +114,8 @@ class ContainerStorage:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:
                 await self.mounts.directories.create(volume)
-            elif point.create_source:
-                await self._paths.ensure(point.source, create=True)
+            elif point.type == "bind":
+                await self._paths.ensure(point.source, create=point.create_source)
             elif point.layers:
                 await self.unpack_image(point.layers)
 
