@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import stat
 import subprocess
 import sys
@@ -24,7 +25,8 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tasks import filling
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
+from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point, with_addresses
+from engine.drivers.linux.volume.options import mount_request
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.lib.errors import DriverError, ErrorKind
 from tests.deadlines import DEADLINE_S
@@ -369,6 +371,25 @@ async def test_a_volume_in_use_gets_no_further_user_while_its_share_is_silent(
                 await volumes.mount(NAME, options)
     finally:
         await volumes.unmount(NAME, options)
+
+
+@pytest.mark.parametrize(
+    ("options", "address"),
+    [
+        ({"type": "nfs", "device": ":/media", "o": "addr=nas"}, "192.0.2.1"),
+        ({"type": "nfs", "device": ":/media", "o": "addr=nas6"}, "fd00::1"),
+        ({"type": "cifs", "device": "//nas/media"}, "192.0.2.1"),
+        ({"type": "cifs", "device": r"\\nas\media"}, "192.0.2.1"),
+    ],
+)
+def test_a_server_is_reached_by_ipv4_if_it_has_such_an_address(
+    monkeypatch: pytest.MonkeyPatch, options: dict[str, str], address: str
+) -> None:
+    ipv6 = (socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("fd00::1", 0, 0, 0))
+    ipv4 = (socket.AF_INET, socket.SOCK_STREAM, 0, "", ("192.0.2.1", 0))
+    hosts = {b"nas": [ipv6, ipv4], b"nas6": [ipv6]}
+    monkeypatch.setattr(socket, "getaddrinfo", lambda name, _, **__: hosts[name])
+    assert with_addresses(mount_request(options)).data == f"addr={address}"
 
 
 def test_a_rootless_engine_binds_a_folder_of_a_nosuid_file_system_read_only(tmp_path: Path) -> None:

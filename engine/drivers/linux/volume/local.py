@@ -392,15 +392,18 @@ def with_addresses(request: MountRequest) -> MountRequest:
     options = request.data.split(",") if request.data else []
     address = next((option[5:] for option in options if option.startswith("addr=")), "")
     if not address and request.kind == "cifs":
-        address = request.device.strip("/").partition("/")[0]
+        address = request.device.replace("\\", "/").strip("/").partition("/")[0]
         options.append(f"addr={address}")
     if not address:
         return request
     try:
-        resolved = str(socket.getaddrinfo(address.encode(), None, type=socket.SOCK_STREAM)[0][4][0])
+        answers = socket.getaddrinfo(address.encode(), None, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         message = f"error resolving passed in network volume address: lookup {address}: no such host"
         raise DriverError("mount volume", message, kind=ErrorKind.INVALID, retriable=True) from error
+    # As in moby (Go's ResolveIPAddr), IPv4 comes first. Many exports admit only those clients.
+    ipv4_answers = [answer for answer in answers if answer[0] == socket.AF_INET]
+    resolved = (ipv4_answers or answers)[0][4][0]
     options = [f"addr={resolved}" if option == f"addr={address}" else option for option in options]
     return msgspec.structs.replace(request, data=",".join(options))
 
