@@ -313,6 +313,22 @@ async def test_no_query_is_lost_while_a_killed_resolver_is_replaced(site: Site, 
     assert resolvers(tmp_path) not in ([], [killed])
 
 
+async def test_a_listener_that_a_container_has_destroyed_does_not_stop_the_next_resolver(
+    site: Site, tmp_path: Path
+) -> None:
+    resolver = site.world.networking.resolver
+    hostile = await site.world.container(site.first, 3)
+    await resolver.serve(hostile.container_id, hostile.netns_fd, (), [])
+    (killed,) = resolvers(tmp_path)
+    os.kill(killed, signal.SIGKILL)
+    # This is what `ss --kill` does with NET_ADMIN. Not every kernel supports that command.
+    with socket.socket(fileno=os.dup(resolver._sandboxes[hostile.container_id].sockets.tcp_fd)) as listener:
+        listener.shutdown(socket.SHUT_RD)
+    assert addresses(await site.ask("web")) == ["172.18.0.5"]
+    await resolver.settle()
+    assert addresses(await site.ask("web", tcp=True)) == ["172.18.0.5"]
+
+
 async def test_a_stalled_resolver_blocks_no_caller_and_misses_no_change(site: Site, tmp_path: Path) -> None:
     port = site.world.networking.resolver
     other = await site.world.container(site.first, 3)

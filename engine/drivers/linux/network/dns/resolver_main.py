@@ -52,7 +52,7 @@ class Resolver:
         outbox = protocol.Outbox(channel)
         for sandbox in self._server.sandboxes.values():
             report = protocol.Serving(container_id=sandbox.container_id, netns_inode=sandbox.netns_inode)
-            outbox.put(sandbox, report, (sandbox.udp.fileno(), sandbox.tcp.socket.fileno()))
+            outbox.put(sandbox, report, (sandbox.udp.fileno(), sandbox.tcp.fileno()))
         outbox.put(protocol.Ready, protocol.Ready(version=self._version))
         # An engine that has died already may have left requests, which are still applied.
         with contextlib.closing(outbox), contextlib.suppress(ConnectionError):

@@ -67,7 +67,7 @@ class Sandbox:
         self.container_id = request.container_id
         self.netns_inode = request.netns_inode
         self.udp = trio.socket.from_stdlib_socket(udp)
-        self.tcp = trio.SocketListener(trio.socket.from_stdlib_socket(tcp))
+        self.tcp = trio.socket.from_stdlib_socket(tcp)
         self.request = request
         self.forwarder = forwarder
         self.lookups: LookupFilter | None = None
@@ -201,7 +201,7 @@ class DnsServer:
                         await self._bulkhead.supervise(partial(self._serve_udp, sandbox, nursery))
         finally:
             sandbox.udp.close()
-            sandbox.tcp.socket.close()
+            sandbox.tcp.close()
             if sandbox.lookups is not None:
                 sandbox.lookups.close()
             sandbox.forwarder.close()
@@ -235,8 +235,12 @@ class DnsServer:
             with contextlib.suppress(trio.BrokenResourceError, trio.TooSlowError, EOFError):
                 await self._serve_connection(sandbox, client, slot)
 
+        try:
+            listener = trio.SocketListener(sandbox.tcp)
+        except ValueError:  # It no longer listens: a container with NET_ADMIN can destroy the sockets of its namespace.
+            return
         await serve_connections(
-            sandbox.tcp, serve_connection, self._connections, lambda _: sandbox, self._bulkhead, sandbox.tcp_intake
+            listener, serve_connection, self._connections, lambda _: sandbox, self._bulkhead, sandbox.tcp_intake
         )
 
     async def _serve_connection(self, sandbox: Sandbox, client: trio.SocketStream, slot: Slot) -> None:
