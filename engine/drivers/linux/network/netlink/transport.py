@@ -35,6 +35,7 @@ ROUTE: int = NETLINK_ROUTE
 NETFILTER: int = NETLINK_NETFILTER
 
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
+_KERNEL_PORT = 0
 _NETLINK_CAP_ACK = 10
 """An error contains only the header of the refused message."""
 _RECEIVE_BYTES = 1 << 17
@@ -89,7 +90,8 @@ def open_socket(protocol: int) -> socket.socket:
             sock.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
     with contextlib.suppress(OSError):
         sock.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
-    sock.bind((0, 0))
+    # Otherwise any process with NET_ADMIN in the namespace could send to the socket, and keep its reader busy for ever.
+    sock.connect((_KERNEL_PORT, 0))
     return sock
 
 
@@ -150,7 +152,7 @@ def _send(sock: socket.socket, requests: Sequence[bytes]) -> None:
     first_errno = 0
     while True:
         try:
-            received = sock.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
+            received = _receive_from_kernel(sock, socket.MSG_DONTWAIT)
         except BlockingIOError:
             break
         for answer in _Answers(nlmsg).parse(received):
@@ -192,4 +194,12 @@ def query(
 
 def _received(sock: socket.socket, answers: _Answers) -> Iterator[nlmsg]:
     while True:
-        yield from answers.parse(sock.recv(_RECEIVE_BYTES))
+        yield from answers.parse(_receive_from_kernel(sock))
+
+
+def _receive_from_kernel(sock: socket.socket, flags: int = 0) -> bytes:
+    """Return the kernel's next datagram. `connect` binds a socket first, so a process can slip one in meanwhile."""
+    while True:
+        datagram, (sender, _) = sock.recvfrom(_RECEIVE_BYTES, flags)
+        if sender == _KERNEL_PORT:
+            return datagram
