@@ -14,8 +14,10 @@ from pathlib import Path
 import msgspec
 import pytest
 import trio
+import trio.testing
 
 from engine.aggregates.values.ids import ContainerID
+from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
 from engine.drivers.interfaces.network import Join, NetworkInventory, Networks, Sandboxes
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.kernel import NetworkingOptions
@@ -316,6 +318,7 @@ import sys
 from pathlib import Path
 
 import trio
+import trio.testing
 
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.linux.network.sandbox.joining import address_requests, veth_name
@@ -436,3 +439,27 @@ def fill_ports(route: socket.socket, bridge: int) -> None:
             assert end is not None
             transport.transact(route, [links.set_link(end.index, master=bridge)])
     os.close(current_namespace)
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True], ids=["before the repair", "during the repair"])
+async def test_a_repair_does_not_bring_back_an_endpoint_that_has_left(world: World, is_concurrent: bool) -> None:
+    """It would have no egress list. A container with NET_ADMIN can cause such a repair at any time."""
+    spec = await world.network(18)
+    container = await world.container(spec, 2, published(8080))
+    (join,) = container.joins
+    veth = veth_name(join.endpoint.endpoint_id)
+    inspector = world.networking.inspector
+    with await world.inside(container.netns_fd, lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)) as process:
+        await trio.run_process(["ip", "link", "delete", veth])
+        endpoint = LiveEndpoint(container_id=container.container_id, pid=process.pid, join=join)
+        ledger = Ledger(networks=(spec,), endpoints=(endpoint,))
+        (missing,) = [difference for difference in await inspector.inspect(ledger) if difference.subject == veth]
+        async with trio.open_nursery() as nursery:
+            if is_concurrent:
+                nursery.start_soon(inspector.repair, missing, ledger)
+                await trio.testing.wait_all_tasks_blocked()
+            await world.networking.sandboxes.leave(container.container_id, [join], sandbox_gone=False)
+            if not is_concurrent:
+                await inspector.repair(missing, ledger)
+    assert veth not in link_names()
+    await world.container(spec, 3, published(8080))

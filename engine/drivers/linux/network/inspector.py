@@ -13,7 +13,6 @@ import os
 from collections.abc import Sequence
 
 import trio
-from msgspec.structs import replace
 
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.network import drivers
@@ -36,7 +35,6 @@ from engine.drivers.linux.network.route_table import RouteTable
 from engine.drivers.linux.network.sandbox.joining import is_bridged, publications_of, reattach_requests, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import closing_fd
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
 OPENING, PARENT_LINK, ROUTE = "link opening", "parent interface", "bridge route"
@@ -247,14 +245,7 @@ class LinuxNetworkInspector:
                 await self._sandboxes.open_between(endpoint.join)
             return
         # The container's end disappeared together with the host's end, so a new pair replaces it.
-        join = endpoint.join
-        owner = endpoint.container_id
-        await self._sandboxes.leave(owner, (join,), sandbox_gone=False)
-        if not join.fixed:
-            prefix = join.interface.rstrip("0123456789")
-            join = replace(join, interface=await self._sandboxes.free_interface(owner, endpoint.pid, prefix))
-        with closing_fd(await self._sandboxes.enter(owner, endpoint.pid)) as netns_fd:
-            await self._sandboxes.join(owner, netns_fd, (join,))
+        await self._sandboxes.rejoin(endpoint.container_id, endpoint.pid, endpoint.join)
 
     def _attach(self, endpoint: LiveEndpoint) -> None:
         join = endpoint.join

@@ -96,6 +96,10 @@ class LinuxSandboxes:
         self._relays = Relays(kernel.socket_to_containers)
         self._unjoined: dict[ContainerID, ReadySandbox] = {}
         self._endpoints: dict[tuple[ContainerID, str], _EndpointResources] = {}
+        self._not_left: set[tuple[ContainerID, str]] = set()
+        """The endpoints that were joined or adopted, and for which `leave` has not been called."""
+        self._rejoining: dict[ContainerID, trio.Event] = {}
+        """The containers with a `rejoin` in progress. The event is set at its end."""
         self._abandoned: dict[tuple[str, str], str] = {}
         """The veths that were left to disappear with their namespaces, by network and address."""
 
@@ -185,6 +189,7 @@ class LinuxSandboxes:
             if ready is not None:
                 ready.close()
                 self._kernel.pool.refill()
+        self._not_left |= _keys(container_id, linked)
         for join, reservations in reserved:
             self._kernel.network_names[join.network.network_id] = join.network.name
             if is_bridged(join):
@@ -197,6 +202,31 @@ class LinuxSandboxes:
 
         With `sandbox_gone` the veths are left to disappear with the namespace, because deleting one takes 30 ms.
         """
+        while container_id in self._rejoining:
+            await self._rejoining[container_id].wait()
+        self._not_left -= _keys(container_id, joins)
+        await self._tear_down(container_id, joins, sandbox_gone=sandbox_gone)
+
+    async def rejoin(self, container_id: ContainerID, pid: int, join: Join) -> None:
+        """Replace an endpoint's lost veth pair, unless the endpoint has left. Calls must not overlap.
+
+        A disconnect or an exit may come at any time, and removes the egress rules after `leave`. A pair that was
+        created later would have no list, and its host ports would never be released.
+        """
+        if (container_id, join.endpoint.endpoint_id) not in self._not_left:
+            return
+        self._rejoining[container_id] = trio.Event()
+        try:
+            await self._tear_down(container_id, (join,), sandbox_gone=False)
+            if not join.fixed:
+                prefix = join.interface.rstrip("0123456789")
+                join = replace(join, interface=await self.free_interface(container_id, pid, prefix))
+            with closing_fd(await self.enter(container_id, pid)) as netns_fd:
+                await self.join(container_id, netns_fd, (join,))
+        finally:
+            self._rejoining.pop(container_id).set()
+
+    async def _tear_down(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
         self._close_unjoined(container_id)
         linked = [join for join in joins if self._kernel.connects(join)]
         if sandbox_gone:
@@ -245,6 +275,7 @@ class LinuxSandboxes:
         If another program has bound a port in the meantime, only DNAT serves it, and the container is not affected.
         """
         linked = [join for join in joins if self._kernel.connects(join)]
+        self._not_left |= _keys(container_id, linked)
         if publications := self._publications(*linked):
             await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
         for join in linked:
@@ -487,6 +518,10 @@ def _must_delete(join: Join, sandbox_gone: bool) -> bool:
     with that address. On a local bridge, the link is deleted only then, if it still exists.
     """
     return not sandbox_gone or not is_bridged(join) or join.network.driver == OVERLAY.name or bool(join.endpoint.source)
+
+
+def _keys(container_id: ContainerID, joins: Sequence[Join]) -> set[tuple[ContainerID, str]]:
+    return {(container_id, join.endpoint.endpoint_id) for join in joins}
 
 
 def _addresses(join: Join) -> list[tuple[str, str]]:
