@@ -9,22 +9,59 @@ own, which is replaced without touching the others.
 from __future__ import annotations
 
 import contextlib
+import errno
+import functools
+import ipaddress
+import itertools
 import os
-from collections.abc import Sequence
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from pyroute2.netlink import NLM_F_CREATE
+from pyroute2.netlink.nfnetlink import nftsocket
+from pyroute2.netlink.nfnetlink.nftsocket import Meta, Regs
 
 from engine.aggregates.values.swarm.data_path import VirtualIPs
 from engine.drivers.interfaces.swarm import VipUpdate
 from engine.drivers.linux.network import namespaces
-from engine.drivers.linux.network.firewall.libnftables import Nftables
-from engine.drivers.linux.network.netlink import conntrack
-from engine.drivers.linux.network.overlay.rules import IPV4, IPV6, family_of, round_robin
-from engine.lib.errors import DriverError
+from engine.drivers.linux.network.netlink import conntrack, nftables, transport
+from engine.drivers.linux.network.netlink.nftables import REGISTER, Nested, Rule, data, equal, expression, meta, nested
+from engine.lib.concurrency.caches import cached
+from engine.lib.errors import DriverError, ErrorKind
 
-TABLE = "inet ishmael_vips"
+_INET = 1
+_TABLE = nftables.Table(_INET, "ishmael_vips")
 _USED = "used_protocols"
 """A set that gets the element `udp` with the first UDP flow to a virtual address. Without it, conntrack need not be
 searched, which takes 20 ms because all namespaces share one hash table."""
-_REMOVE_TABLE = f"add table {TABLE}\ndelete table {TABLE}\n"
+_UDP = bytes([socket.IPPROTO_UDP])
+_INTEGER_TYPE, _PROTOCOL_TYPE, _VERDICT_TYPE = 4, 12, 0xFFFFFF00
+_KEYS_IN_HOST_ORDER = (("NFTNL_UDATA_SET_KEYBYTEORDER", (1).to_bytes(4, sys.byteorder)),)
+"""Only `nft list` needs this, to show numbers."""
+_ANONYMOUS_MAP = "__map%d"
+_ELEMENTS_PER_REQUEST = 1000
+"""An attribute has at most 64 KiB."""
+_CT_STATUS, _STATUS_DNAT = 2, 0x20
+_ICMPX_UNREACHABLE, _PORT_UNREACHABLE = 2, 1
+_INCREMENTAL = _ADD = 0
+_FEATURES = "CONFIG_NFT_NUMGEN, CONFIG_NFT_NAT, CONFIG_NFT_CT and CONFIG_NFT_REJECT_INET"
+_set_ids = itertools.count(1)
+"""An id tells a new set from the others of its transaction."""
+
+
+class _Family(NamedTuple):
+    """An IP version. `address_type` is nft's number for its addresses."""
+
+    number: int
+    map: str
+    address_type: int
+    address_bytes: int
+    destination_offset: int
+
+
+_IPV4, _IPV6 = _Family(socket.AF_INET, "vips_ip", 7, 4, 16), _Family(socket.AF_INET6, "vips_ip6", 8, 16, 24)
 
 
 def install(vips: VirtualIPs) -> None:
@@ -33,44 +70,60 @@ def install(vips: VirtualIPs) -> None:
     Raises:
         DriverError: nftables refused the rules.
     """
-    with contextlib.closing(Nftables()) as nft:
-        nft.apply(_whole_table(vips))
+    try:
+        with transport.open_socket(transport.NETFILTER) as netfilter:
+            transport.batch(netfilter, _whole_table(vips))
+    except OSError as error:
+        raise _refused(error) from error
 
 
 def update(updates: Sequence[VipUpdate]) -> list[DriverError | None]:
     """Change the rules of running containers, and return the error of each update, or None."""
     errors: list[DriverError | None] = []
-    # Closing a context waits until the kernel has freed the replaced rules. One wait at the end serves all of them.
+    # Closing a socket waits until the kernel has freed the replaced rules. One wait at the end serves all of them.
     with contextlib.ExitStack() as cleanup:
         home = namespaces.open_current()
         cleanup.callback(os.close, home)
         for change in updates:
             try:
                 with namespaces.entered(change.netns_fd, home):
-                    nft = cleanup.enter_context(contextlib.closing(Nftables()))
-                    _update(nft, change.old, change.new)
-            except DriverError as error:
-                errors.append(error)
+                    _update(cleanup, change.old, change.new)
+            except OSError as error:
+                errors.append(_refused(error))
             else:
                 errors.append(None)
     return errors
 
 
-def _update(nft: Nftables, old: VirtualIPs, new: VirtualIPs) -> None:
+def _update(cleanup: contextlib.ExitStack, old: VirtualIPs, new: VirtualIPs) -> None:
     if old and new:
-        with contextlib.suppress(DriverError):  # A container with NET_ADMIN may have changed the table.
-            nft.apply(_changes(old, new))
+        netfilter = cleanup.enter_context(transport.open_socket(transport.NETFILTER))
+        with contextlib.suppress(OSError):  # A container with NET_ADMIN may have changed the table.
+            transport.batch(netfilter, list(_changes(old, new)))
             has_lost_backends = any(set(backends).difference(new.get(vip, ())) for vip, backends in old.items())
-            if has_lost_backends and _has_used_udp(nft):
+            if has_lost_backends and _has_used_udp(netfilter):
                 _move_udp_flows(new)
             return
-    # The record of UDP flows is lost with the table, so there may be some from now on.
-    nft.apply(_whole_table(new) + (f"add element {TABLE} {_USED} {{ udp }}" if new else ""))
+        netfilter.close()  # It may have more errors than were read.
+    requests = _whole_table(new)
+    if new:  # The record of UDP flows is lost with the table, so there may be some from now on.
+        requests.append(_elements(nftsocket.NFT_MSG_NEWSETELEM, _USED, [_element(_UDP)]))
+    transport.batch(cleanup.enter_context(transport.open_socket(transport.NETFILTER)), requests)
     _move_udp_flows(new)
 
 
-def _has_used_udp(nft: Nftables) -> bool:
-    return any("elem" in item.get("set", ()) for item in nft.listing(f"list set {TABLE} {_USED}"))
+def _refused(error: OSError) -> DriverError:
+    if error.errno in (errno.ENOENT, errno.EOPNOTSUPP):
+        return DriverError("nft", f"services need a kernel with {_FEATURES}", kind=ErrorKind.NOT_IMPLEMENTED)
+    return DriverError("nft", f"nftables refused the rules: {error.strerror}", errno=error.errno or 0)
+
+
+def _has_used_udp(netfilter: socket.socket) -> bool:
+    try:
+        transport.transact(netfilter, [_elements(nftsocket.NFT_MSG_GETSETELEM, _USED, [_element(_UDP)])])
+    except transport.NetlinkError as error:
+        return error.errno != errno.ENOENT
+    return True
 
 
 def _move_udp_flows(vips: VirtualIPs) -> None:
@@ -78,44 +131,118 @@ def _move_udp_flows(vips: VirtualIPs) -> None:
     conntrack.forget_misdirected(range(1 << 16), lambda vip, _, backend: vip in vips and backend not in vips[vip])
 
 
-def _whole_table(vips: VirtualIPs) -> str:
-    if not vips:
-        return _REMOVE_TABLE
-    return f"""{_REMOVE_TABLE}table {TABLE} {{
-        set {_USED} {{ type inet_proto; flags dynamic; size 4; }}
-        map vips_{IPV4.name} {{ type {IPV4.address_type} : verdict; }}
-        map vips_{IPV6.name} {{ type {IPV6.address_type} : verdict; }}
-        chain output {{ type nat hook output priority -100;
-            {IPV4.name} daddr vmap @vips_{IPV4.name}
-            {IPV6.name} daddr vmap @vips_{IPV6.name}
-        }}
-        chain postrouting {{ type nat hook postrouting priority 100;
-            meta l4proto udp ct status dnat oifname != "lo" add @{_USED} {{ meta l4proto }}
-        }}
-    }}
-    {_changes({}, vips)}"""
+def _whole_table(vips: VirtualIPs) -> list[bytes]:
+    removal = [_TABLE.create(), _TABLE.delete()]
+    return [*removal, *_empty_table(), *_changes({}, vips)] if vips else removal
 
 
-def _changes(old: VirtualIPs, new: VirtualIPs) -> str:
-    """Return the commands that turn one state of the table into the other."""
-    commands = []
+@functools.cache
+def _empty_table() -> tuple[bytes, ...]:
+    requests = [
+        _TABLE.create(),
+        _new_set(_USED, next(_set_ids), "EVAL", key_type=_PROTOCOL_TYPE, key_len=1, desc=nested("SET_DESC", size=4)),
+        *_TABLE.chain("output", nftables.OUTPUT),
+        *_TABLE.chain("postrouting", nftables.POSTROUTING, [_note_udp_rule()]),
+    ]
+    for family in (_IPV4, _IPV6):
+        types = {"key_type": family.address_type, "key_len": family.address_bytes, "data_type": _VERDICT_TYPE}
+        requests += [_new_set(family.map, next(_set_ids), "MAP", **types), _TABLE.rule("output", _lookup_rule(family))]
+    return tuple(requests)
+
+
+def _lookup_rule(family: _Family) -> Rule:
+    """`ip daddr vmap @vips_ip`."""
+    return [
+        meta(Meta.NFT_META_NFPROTO),
+        equal(bytes([family.number])),
+        nftables.payload(nftables.NETWORK_HEADER, family.destination_offset, family.address_bytes),
+        expression("lookup", set=family.map, sreg=REGISTER, dreg=Regs.NFT_REG_VERDICT),
+    ]
+
+
+def _note_udp_rule() -> Rule:
+    """`meta l4proto udp ct status dnat oifname != "lo" add @used_protocols { meta l4proto }`."""
+    mask = _STATUS_DNAT.to_bytes(4, sys.byteorder)
+    return [
+        meta(Meta.NFT_META_L4PROTO),
+        equal(_UDP),
+        expression("ct", dreg=REGISTER, key=_CT_STATUS),
+        expression("bitwise", sreg=REGISTER, dreg=REGISTER, len=4, mask=data(mask), xor=data(bytes(4))),
+        nftables.unequal(bytes(4)),
+        meta(Meta.NFT_META_OIFNAME),
+        nftables.unequal(b"lo".ljust(16, b"\0")),
+        meta(Meta.NFT_META_L4PROTO),
+        expression("dynset", set_name=_USED, op=_ADD, sreg_key=REGISTER),
+    ]
+
+
+def _changes(old: VirtualIPs, new: VirtualIPs) -> Iterator[bytes]:
+    """Yield the requests that turn one state of the table into the other."""
     for vip in old.keys() - new.keys():
-        commands.append(f"delete element {TABLE} vips_{family_of(vip).name} {{ {vip} }}")
-        commands.append(f"flush chain {TABLE} {_chain(vip)}")
-        commands.append(f"delete chain {TABLE} {_chain(vip)}")
+        yield _elements(nftsocket.NFT_MSG_DELSETELEM, _family_of(vip).map, [_element(_packed(vip))])
+        yield _flush_chain(vip)
+        yield _TABLE.request(nftsocket.nft_chain_msg, nftsocket.NFT_MSG_DELCHAIN, name=_chain(vip))
     for vip, backends in new.items():
-        if backends == old.get(vip):
-            continue
-        family = family_of(vip).name
-        chain = _chain(vip)
-        if vip in old:
-            commands.append(f"flush chain {TABLE} {chain}")
-        else:
-            commands.append(f"add chain {TABLE} {chain}")
-            commands.append(f"add element {TABLE} vips_{family} {{ {vip} : goto {chain} }}")
-        action = f"dnat {family} to {round_robin(backends)}" if backends else "reject"
-        commands.append(f"add rule {TABLE} {chain} {action}")
-    return "".join(f"{command}\n" for command in commands)
+        if backends != old.get(vip):
+            yield _flush_chain(vip) if vip in old else _new_chain(vip)
+            yield _balancing_rule(vip, backends)
+
+
+def _flush_chain(vip: str) -> bytes:
+    return _TABLE.request(nftsocket.nft_rule_msg, nftsocket.NFT_MSG_DELRULE, chain=_chain(vip))
+
+
+@cached(bytes_max=4 << 20)  # All containers of a network get the same requests, and pyroute2 encodes slowly.
+def _new_chain(vip: str) -> bytes:
+    element = _element(_packed(vip), data=nftables.verdict(nftables.GOTO, _chain(vip)))
+    return b"".join(_TABLE.chain(_chain(vip))) + _elements(nftsocket.NFT_MSG_NEWSETELEM, _family_of(vip).map, [element])
+
+
+@cached(bytes_max=12 << 20)
+def _balancing_rule(vip: str, backends: tuple[str, ...]) -> bytes:
+    """`dnat to numgen inc mod 2 map { 0 : FIRST, 1 : SECOND }`, or `reject` if there is no backend."""
+    if not backends:
+        return _TABLE.rule(_chain(vip), [expression("reject", type=_ICMPX_UNREACHABLE, icmp_code=_PORT_UNREACHABLE)])
+    family = _family_of(vip)
+    set_id = next(_set_ids)
+    keys = {"key_type": _INTEGER_TYPE, "key_len": 4, "userdata": _KEYS_IN_HOST_ORDER}
+    values = {"data_type": family.address_type, "data_len": family.address_bytes}
+    size = nested("SET_DESC", size=len(backends))
+    requests = [_new_set(_ANONYMOUS_MAP, set_id, "ANONYMOUS", "CONSTANT", "MAP", desc=size, **keys, **values)]
+    elements = [
+        _element(index.to_bytes(4, sys.byteorder), data=data(_packed(backend)))
+        for index, backend in enumerate(backends)
+    ]
+    for start in range(0, len(elements), _ELEMENTS_PER_REQUEST):
+        part = elements[start : start + _ELEMENTS_PER_REQUEST]
+        requests.append(_elements(nftsocket.NFT_MSG_NEWSETELEM, _ANONYMOUS_MAP, part, set_id=set_id))
+    rule = [
+        nested("EXPR", name="numgen", data=nested("NG", dreg=REGISTER, modulus=len(backends), type=_INCREMENTAL)),
+        expression("lookup", set=_ANONYMOUS_MAP, set_id=set_id, sreg=REGISTER, dreg=REGISTER),
+        expression("nat", type=nftables.DNAT, family=family.number, reg_addr_min=REGISTER),
+    ]
+    return b"".join(requests) + _TABLE.rule(_chain(vip), rule)
+
+
+def _new_set(name: str, set_id: int, /, *flags: str, **attributes: object) -> bytes:
+    attributes |= {"name": name, "id": set_id, "flags": frozenset(f"NFT_SET_{flag}" for flag in flags)}
+    return _TABLE.request(nftsocket.nft_set_msg, nftsocket.NFT_MSG_NEWSET, NLM_F_CREATE, **attributes)
+
+
+def _elements(kind: int, set_name: str, elements: Sequence[Nested], **attributes: object) -> bytes:
+    return _TABLE.request(nftsocket.nft_set_elem_list_msg, kind, set=set_name, elements=elements, **attributes)
+
+
+def _element(key: bytes, **attributes: object) -> Nested:
+    return nested("SET_ELEM", key=data(key), **attributes)
+
+
+def _family_of(address: str) -> _Family:
+    return _IPV6 if ":" in address else _IPV4
+
+
+def _packed(address: str) -> bytes:
+    return ipaddress.ip_address(address).packed
 
 
 def _chain(vip: str) -> str:
