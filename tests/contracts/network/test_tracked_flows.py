@@ -1,14 +1,17 @@
-"""The tracked flows of a released address are deleted, and no others."""
+"""The tracked flows of a released address or port are deleted, and no others."""
 
 from __future__ import annotations
 
+import gc
 import socket
 import subprocess
+import tracemalloc
 from collections.abc import Callable, Collection
+from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.network.netlink import conntrack
+from engine.drivers.linux.network.netlink import conntrack, transport
 from tests.support.network.netns import own_network_namespace, tracked_flows
 
 pytestmark = pytest.mark.root
@@ -31,3 +34,33 @@ def test_only_the_flows_from_and_to_the_addresses_are_deleted(
         flows = tracked_flows() | tracked_flows(socket.AF_INET6)
     left = {(source, destination) for source, destination, port in flows if port == 9}
     assert left == {flow for flow in FLOWS if released.isdisjoint(flow)}
+
+
+@pytest.mark.parametrize("ports", [range(1, 4), range(1, 300)], ids=["few ports", "many ports"])
+def test_the_flows_of_ports_are_deleted_without_keeping_all_flows_in_memory(ports: range) -> None:
+    """Any container can fill the table, and a decoded flow takes many kilobytes."""
+    used_ports = range(1, 1500)
+    with own_network_namespace(), transport.open_socket(transport.NETFILTER) as netfilter:
+        subprocess.run(["nft", TRACKING], check=True)
+        Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout").write_text("3600")
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
+            for port in used_ports:
+                sock.sendto(b"", ("::ffff:127.0.0.1" if port % 100 != 1 else "::1", port))
+        gc.enable()  # pyroute2's messages have cycles.
+        tracemalloc.start()
+        try:
+            conntrack.forget_flows(netfilter, ports)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        flows = tracked_flows() | tracked_flows(socket.AF_INET6)
+    assert {port for *_, port in flows} == set(used_ports) - set(ports)
+    assert peak_bytes < 10 << 20
+
+
+def test_a_tcp_connection_to_the_same_port_stays_tracked() -> None:
+    with own_network_namespace(), transport.open_socket(transport.NETFILTER) as netfilter:
+        subprocess.run(["nft", TRACKING], check=True)
+        with socket.create_server(("127.0.0.1", 53)), socket.create_connection(("127.0.0.1", 53)):
+            conntrack.forget_flows(netfilter, [53])
+            assert tracked_flows() == {("127.0.0.1", "127.0.0.1", 53)}

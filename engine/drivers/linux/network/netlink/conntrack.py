@@ -13,8 +13,9 @@ import contextlib
 import errno
 import functools
 import ipaddress
+import itertools
 import socket
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from pyroute2.netlink import nlmsg
@@ -26,12 +27,12 @@ from engine.drivers.linux.network.netlink import transport
 _SUBSYSTEM = NFNL_SUBSYS_CTNETLINK << 8
 _QUERIES_MAX = 2
 _FLUSHES_MAX = 8
-"""For more addresses, one query is quicker than two flushes for each."""
+"""For more addresses or ports, one query is quicker than two flushes for each."""
 _SEEN_REPLY = 1 << 1
 _TRANSLATED = 1 << 4 | 1 << 5
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _FLOWS_MAX = 10_000
-"""Anybody can fill the table with flows, and each one that is read costs time and memory."""
+"""Anybody can fill the table with flows, and each one that is read costs time."""
 
 
 def forget_udp(netfilter: socket.socket, ports: Iterable[PublishedPort]) -> None:
@@ -44,13 +45,18 @@ def forget_flows(netfilter: socket.socket, ports: Collection[int]) -> None:
 
     Since Linux 5.8 the kernel filters the entries; before, the whole table is read and filtered here. A query takes the
     kernel about 20 ms regardless of the number of flows, so many ports share one query for all flows.
+    Since Linux 6.12 the flows of a few ports are flushed without being read.
     """
+    if len(ports) <= _FLUSHES_MAX:
+        with contextlib.suppress(OSError):
+            transport.transact(netfilter, [request for port in ports for request in _port_flush_requests(port)])
+            return
     queries: list[Collection[int]] = [ports] if len(ports) > _QUERIES_MAX else [{port} for port in sorted(ports)]
     for queried_ports in queries:
         for family in (socket.AF_INET, socket.AF_INET6):
             # A kernel without this interface can publish ports anyway; moby only logs a warning, too.
             with contextlib.suppress(OSError):
-                for entry in _flows(netfilter, family, queried_ports):
+                for entry in _flows(family, queried_ports):
                     _delete(netfilter, family, entry)
 
 
@@ -61,7 +67,7 @@ def forget_misdirected(ports: Collection[int], is_wrong: Callable[[str, int, str
     """
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
         for family in (socket.AF_INET, socket.AF_INET6):
-            for entry in _flows(netfilter, family, ports):
+            for entry in _flows(family, ports):
                 if is_wrong(*_destination(entry, family)):
                     _delete(netfilter, family, entry)
 
@@ -77,12 +83,9 @@ def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -
         ("CTA_STATUS_MASK", _SEEN_REPLY),
     ]
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
-        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
-        entries = transport.query(netfilter, request, kind, dump=True, limit=_FLOWS_MAX)
-        with transport.open_socket(transport.NETFILTER) as deletions:
-            for entry in entries:
-                if not entry.get_attr("CTA_STATUS") & _SEEN_REPLY and is_wrong(*_destination(entry, family)):
-                    _delete(deletions, family, entry)
+        for entry in itertools.islice(_dump(request), _FLOWS_MAX):
+            if not entry.get_attr("CTA_STATUS") & _SEEN_REPLY and is_wrong(*_destination(entry, family)):
+                _delete(netfilter, family, entry)
 
 
 def forget_untranslated(prefixes: Collection[bytes], is_wrong: Callable[[str, str], bool]) -> None:
@@ -93,15 +96,12 @@ def forget_untranslated(prefixes: Collection[bytes], is_wrong: Callable[[str, st
     request = _message(socket.AF_UNSPEC)
     request["attrs"] = [("CTA_STATUS", 0), ("CTA_STATUS_MASK", _TRANSLATED)]
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
-        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
-        entries = transport.query(netfilter, request, kind, dump=True, limit=_FLOWS_MAX, containing=prefixes)
-        with transport.open_socket(transport.NETFILTER) as deletions:
-            for entry in entries:
-                family = entry["nfgen_family"]
-                prefix = "CTA_IP_V4" if family == socket.AF_INET else "CTA_IP_V6"
-                ends = (entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_{end}") for end in ("SRC", "DST"))
-                if not entry.get_attr("CTA_STATUS") & _TRANSLATED and is_wrong(*ends):
-                    _delete(deletions, family, entry)
+        for entry in itertools.islice(_dump(request, containing=prefixes), _FLOWS_MAX):
+            family = entry["nfgen_family"]
+            prefix = "CTA_IP_V4" if family == socket.AF_INET else "CTA_IP_V6"
+            ends = (entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_{end}") for end in ("SRC", "DST"))
+            if not entry.get_attr("CTA_STATUS") & _TRANSLATED and is_wrong(*ends):
+                _delete(netfilter, family, entry)
 
 
 def forget_addresses(addresses: Collection[str]) -> None:
@@ -142,17 +142,14 @@ def find_and_forget(addresses: Collection[str], *, udp_only: bool = False) -> No
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
         if not int(_COUNT.read_text()):  # The kernel would search even an empty table.
             return
-        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
         request = _message(socket.AF_UNSPEC)
-        entries = transport.query(netfilter, request, kind, dump=True, limit=_FLOWS_MAX, containing=packed)
-        with transport.open_socket(transport.NETFILTER) as deletions:
-            for entry in entries:
-                family = entry["nfgen_family"]
-                source = "CTA_IP_V4_SRC" if family == socket.AF_INET else "CTA_IP_V6_SRC"
-                ends = (entry.get_nested(way, "CTA_TUPLE_IP", source) for way in ("CTA_TUPLE_ORIG", "CTA_TUPLE_REPLY"))
-                protocol = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_NUM")
-                if any(end in addresses for end in ends) and (protocol == socket.IPPROTO_UDP or not udp_only):
-                    _delete(deletions, family, entry)
+        for entry in itertools.islice(_dump(request, containing=packed), _FLOWS_MAX):
+            family = entry["nfgen_family"]
+            source = "CTA_IP_V4_SRC" if family == socket.AF_INET else "CTA_IP_V6_SRC"
+            ends = (entry.get_nested(way, "CTA_TUPLE_IP", source) for way in ("CTA_TUPLE_ORIG", "CTA_TUPLE_REPLY"))
+            protocol = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_NUM")
+            if any(end in addresses for end in ends) and (protocol == socket.IPPROTO_UDP or not udp_only):
+                _delete(netfilter, family, entry)
 
 
 def _destination(entry: nlmsg, family: int) -> tuple[str, int, str]:
@@ -165,7 +162,19 @@ def _destination(entry: nlmsg, family: int) -> tuple[str, int, str]:
     )
 
 
-def _flows(netfilter: socket.socket, family: int, ports: Collection[int]) -> list[nlmsg]:
+def _dump(request: nlmsg, containing: Collection[bytes] = ()) -> Iterator[nlmsg]:
+    """Yield flows one by one, because a full table would take gigabytes. They may be deleted meanwhile."""
+    with transport.open_socket(transport.NETFILTER) as netfilter:
+        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
+        yield from transport.replies(netfilter, request, kind, dump=True, containing=containing)
+
+
+def _flows(family: int, ports: Collection[int]) -> Iterator[nlmsg]:
+    return (entry for entry in _dump(_udp_filter(family, ports)) if _is_udp_to(entry, ports))
+
+
+def _udp_filter(family: int, ports: Collection[int]) -> nlmsg:
+    """Return a request for the UDP flows to one port, or for all UDP flows if there are several ports."""
     service = [("CTA_PROTO_NUM", socket.IPPROTO_UDP)]
     flags = nfctsocket.FILTER_FLAG_CTA_PROTO_NUM
     if len(ports) == 1:
@@ -176,8 +185,15 @@ def _flows(netfilter: socket.socket, family: int, ports: Collection[int]) -> lis
         ("CTA_TUPLE_ORIG", {"attrs": [("CTA_TUPLE_PROTO", {"attrs": service})]}),
         ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", flags)]}),
     ]
-    entries = transport.query(netfilter, request, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET, dump=True)
-    return [entry for entry in entries if _is_udp_to(entry, ports)]
+    return request
+
+
+def _port_flush_requests(port: int) -> Iterator[bytes]:
+    """Yield the requests that delete the UDP flows to a port. An older kernel refuses them, see `_flush_requests`."""
+    for family in (socket.AF_INET, socket.AF_INET6):
+        request = _udp_filter(family, [port])
+        request["version"] = 1
+        yield transport.encoded(request, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_DELETE)
 
 
 def _is_udp_to(entry: nlmsg, ports: Collection[int]) -> bool:

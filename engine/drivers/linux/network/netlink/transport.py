@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import socket
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -53,7 +54,7 @@ class NetlinkError(OSError):
 
 
 class _Answers(Marshal):  # type: ignore[misc]  # pyroute2 has no types
-    """Decodes the kernel's replies to a message, which have the same class. See `query` for `containing`."""
+    """Decodes the kernel's replies to a message, which have the same class. See `replies` for `containing`."""
 
     msg_map = {NLMSG_DONE: nlmsg}  # noqa: RUF012 - pyroute2's way to say it
 
@@ -162,34 +163,34 @@ def _send(sock: socket.socket, requests: Sequence[bytes]) -> None:
         raise NetlinkError(first_errno)
 
 
-def query(
-    sock: socket.socket,
-    message: nlmsg,
-    kind: int,
-    *,
-    dump: bool = False,
-    limit: int = 0,
-    containing: Collection[bytes] = (),
-) -> list[nlmsg]:
+def query(sock: socket.socket, message: nlmsg, kind: int, *, dump: bool = False, limit: int = 0) -> list[nlmsg]:
     """Return the replies to one request: all of them for a dump, otherwise one.
 
-    Stopping at a `limit` other than 0 leaves the socket unusable. With `containing`, only the replies that contain one
-    of these byte strings are decoded and returned, because decoding a large dump takes seconds.
+    Stopping at a `limit` other than 0 leaves the socket unusable.
 
     Raises:
         NetlinkError: The request was refused.
     """
+    return list(itertools.islice(replies(sock, message, kind, dump=dump), limit or None))
+
+
+def replies(
+    sock: socket.socket, message: nlmsg, kind: int, *, dump: bool, containing: Collection[bytes] = ()
+) -> Iterator[nlmsg]:
+    """Like `query`, but yield the replies as they are read. The socket is unusable until the last one.
+
+    With `containing`, only the replies that contain one of these byte strings are decoded and yielded, because decoding
+    a large dump takes seconds.
+    """
     sock.send(encoded(message, kind, NLM_F_DUMP if dump else 0))
-    answers = []
     for answer in _received(sock, _Answers(type(message), containing)):
         if answer["header"]["type"] == NLMSG_ERROR:
             raise NetlinkError(-answer["error"])
         if answer["header"]["type"] == NLMSG_DONE:
-            break
-        answers.append(answer)
-        if not dump or len(answers) == limit:
-            break
-    return answers
+            return
+        yield answer
+        if not dump:
+            return
 
 
 def _received(sock: socket.socket, answers: _Answers) -> Iterator[nlmsg]:
