@@ -8,6 +8,7 @@ details of a difference are known to the inspector of that part of the machine (
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import msgspec
@@ -44,6 +45,8 @@ logger = logging.getLogger("ishmael.drift")
 NAME = "drift"
 REPAIRS_MAX = 3
 """Attempts at one repair. After them it waits for the next start, or for `ishmaeld doctor --repair`."""
+RETRY_INTERVAL_S = 10.0
+"""For what the watching inspector could not repair. No change is noticed when such a difference ends with its owner."""
 INSPECTIONS_MAX = 4
 INSPECTION_INTERVAL_S = 0.25
 """A change in progress is not a difference (a namespace needs some milliseconds to disappear), so a difference must be
@@ -116,7 +119,8 @@ class Drift:
 
     async def _watch(self, inspector: WatchingInspector) -> None:
         while True:
-            await inspector.wait_for_change()
+            with trio.move_on_after(RETRY_INTERVAL_S if self._unrepaired else math.inf):
+                await inspector.wait_for_change()
             # Look again after a repair: it has followed a ledger that a request may have outdated meanwhile.
             for _ in range(REPAIRS_MAX):
                 if not await self._repair_watched(inspector):

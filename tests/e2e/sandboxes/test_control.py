@@ -104,3 +104,15 @@ def test_the_name_of_an_interface_breaks_neither_statistics_nor_a_connect(engine
     engine.cli("network", "create", "second")
     engine.cli("network", "connect", "second", "box")
     assert "eth1" in inside(engine, "box", "cd /sys/class/net; echo eth*")
+
+
+@pytest.mark.slow
+def test_an_interface_that_cannot_be_replaced_is_no_longer_reported_after_its_sandbox(engine: Engine) -> None:
+    box = Box(engine, "box", "", "bridge", *SANDBOX)
+    box.run("ip link set eth0 down")
+    box.run("ip link set eth0 name former")
+    box.run("ip link property add dev lo altname eth0")
+    box.run("ip link delete former")
+    engine.wait_for(lambda: b"veth" in engine.request("GET", "/health")[1], 60)
+    engine.cli("rm", "-f", "box")
+    engine.wait_for(lambda: b"veth" not in engine.request("GET", "/health")[1], 60)
