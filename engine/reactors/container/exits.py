@@ -21,6 +21,7 @@ from engine.aggregates.decider import Command
 from engine.aggregates.system.daemon import ReportSupervisorLost
 from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, ExecID
+from engine.aggregates.values.network.egress import egress_policy
 from engine.drivers.interfaces.runtime import Exit, Meter, OutOfMemory, Runtime, Streams
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
@@ -153,7 +154,9 @@ class ExitRecorder:
         joins = joins_of(state, self._store.views.networks)
         is_shared = any(self._shares_network(other, state.container_id) for other in self._store.views.containers)
         is_open = state.connecting or state.disconnecting  # That effect may have a descriptor of the namespace.
-        await self._network.disconnect(state.container_id, joins, sandbox_gone=not (is_shared or is_open))
+        # A closing socket can keep the namespace for minutes, while the rules against forged frames are removed now.
+        has_list = egress_policy(state.host) is not None
+        await self._network.disconnect(state.container_id, joins, sandbox_gone=not (is_shared or is_open or has_list))
         await self._network.egress.finish(state)
 
     def _shares_network(self, other: ContainerState, owner: ContainerID) -> bool:

@@ -6,6 +6,7 @@ Most attacks use sockets that the test opens in a container's network namespace,
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import re
@@ -749,3 +750,11 @@ def test_downloads_of_builds_have_the_list_of_the_builder(engine: Engine, tmp_pa
     log = engine.replay("log").stdout
     assert f"tried to reach {METADATA}:80 once" in log
     assert f"tried to reach {EVIL}:443 once" in log
+
+
+def test_a_namespace_that_outlives_its_container_is_off_the_network(engine: Engine) -> None:
+    """A closing socket keeps it for minutes. Without its rules, it could answer ARP requests for any address."""
+    box = Box(engine, "box", LIST)
+    with box.socket(box.gateway) as lingering:
+        engine.cli("rm", "-f", "box")
+        engine.wait_for(lambda: lingering.connect_ex((box.gateway, 9)) == errno.ENETUNREACH)
