@@ -38,6 +38,7 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
         since_ns: The earliest time, as a Unix time in ns; inclusive; 0 for no bound.
         until_ns: The latest time, as a Unix time in ns; inclusive; 0 for no bound.
         follow: Continue with new lines until `ended` returns.
+        catches_up: Without `follow`, also read what is appended during the read. A slow reader may then never finish.
     """
 
     stdout: bool = True
@@ -46,6 +47,7 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
     since_ns: int = 0
     until_ns: int = 0
     follow: bool = False
+    catches_up: bool = False
 
 
 class Logs(Protocol):

@@ -339,3 +339,16 @@ async def test_a_damaged_compressed_file_is_named_as_the_cause(rotated: Path, co
         logs = FileLogs(instance, clock=SystemClock(), limiter=trio.CapacityLimiter(2))
         with pytest.raises(DriverError, match="a compressed file is damaged"):
             _ = [batch async for batch in logs.read(log_at(rotated), LogQuery(), render=texts)]
+
+
+@pytest.mark.parametrize(("catches_up", "last"), [(False, 29), (True, 30)])
+async def test_a_read_ends_where_the_log_ended_when_it_began(rotated: Path, catches_up: bool, last: int) -> None:
+    query = LogQuery(tail=2, catches_up=catches_up)
+    async with watches() as instance:
+        logs = FileLogs(instance, clock=SystemClock(), limiter=trio.CapacityLimiter(2))
+        async with aclosing(logs.read(log_at(rotated), query, render=texts)) as batches:
+            await anext(batches)
+            with rotated.open("ab") as file:
+                file.write(line(30))
+            found = [text async for batch in batches for text in batch]
+    assert found == [f"line {number}" for number in range(28, last + 1)]

@@ -36,7 +36,8 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
     async def send_backlog(
         state: ContainerState, options: AttachOptions, send: Callable[[bytes], Awaitable[None]]
     ) -> None:
-        query = LogQuery(stdout=options.stdout, stderr=options.stderr)
+        # The stream begins after the backlog, so it lacks what is written in the meantime.
+        query = LogQuery(stdout=options.stdout, stderr=options.stderr, catches_up=Query.of(request).flag("stream"))
         render = LogRenderer(multiplexed=options.multiplexed)
         async for chunk in logs.backlog(state, query, render, request.new_charge()):
             await send(chunk)

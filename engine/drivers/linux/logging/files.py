@@ -41,7 +41,7 @@ class Format(Protocol):
         """Return the complete entries, without invalid data. The rest waits for the next bytes."""
         ...
 
-    def seek_last(self, file: IO[bytes], lines: int) -> int: ...
+    def seek_last(self, file: IO[bytes], lines: int, end: int) -> int: ...
 
     def first_time(self, head: bytes) -> str: ...
 
@@ -55,12 +55,20 @@ class LogSource:
         self.identity = identity
         self.compressed = compressed
         self._first_time = ""
+        self._end: int | None = None
+
+    def freeze(self) -> None:
+        """Ignore what is appended from now on."""
+        if not self.compressed:
+            self._end = os.fstat(self.file.fileno()).st_size
 
     def read(self, size: int) -> bytes:
         """Return the next bytes; b"" at the current end.
 
-        If the file was truncated before our position, reading starts at its beginning again.
+        If the file was truncated before our position and is not frozen, reading starts at its beginning again.
         """
+        if self._end is not None:
+            return self.file.read(min(size, self._end - self.file.tell()))
         data = self.file.read(size)
         if not data and not self.compressed and os.fstat(self.file.fileno()).st_size < self.file.tell():
             self.file.seek(0)
@@ -83,11 +91,12 @@ class LogSource:
     def skip_all_but(self, lines: int) -> int:
         """Go to the start of the last `lines` complete entries. Returns how many there are, at most `lines`."""
         if not self.compressed:
-            return self._format.seek_last(self.file, lines)
+            end = self.file.seek(0, os.SEEK_END) if self._end is None else self._end
+            return self._format.seek_last(self.file, lines, end)
         # Seeking backwards in gzip would decompress it repeatedly. The copy is not kept: a reader may stay for ever.
         with tempfile.TemporaryFile() as decompressed:
             shutil.copyfileobj(self.file, decompressed)
-            count = self._format.seek_last(decompressed, lines)
+            count = self._format.seek_last(decompressed, lines, decompressed.tell())
             self.file.seek(decompressed.tell())
         return count
 

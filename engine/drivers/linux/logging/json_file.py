@@ -6,7 +6,6 @@ linux/supervisor/logs/json_file.py encodes them.
 from __future__ import annotations
 
 import json
-import os
 from typing import IO, Any
 
 import msgspec
@@ -88,9 +87,9 @@ class JsonFileFormat:
         return entries
 
     @staticmethod
-    def seek_last(file: IO[bytes], lines: int) -> int:
-        """Go to the start of the last `lines` complete lines. Returns how many there are, at most `lines`."""
-        end = position = file.seek(0, os.SEEK_END)
+    def seek_last(file: IO[bytes], lines: int, end: int) -> int:
+        """Go to the start of the last `lines` complete lines before `end`. Returns their number, at most `lines`."""
+        position = end
         line_count = -1  # the newline at the end of the last line does not separate two lines
         while position > 0:
             size = min(BLOCK_BYTES, position)

@@ -5,7 +5,6 @@ linux/supervisor/logs/local.py has the format. Caches of other drivers have the 
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Iterator, Mapping
 from typing import IO, Any
@@ -185,13 +184,13 @@ class LocalFormat:
         return LogEntry(text if partial and not last else text + "\n", stream, timestamp, attrs or None)
 
     @staticmethod
-    def seek_last(file: IO[bytes], lines: int) -> int:
-        """Go to the start of the last `lines` entries.
+    def seek_last(file: IO[bytes], lines: int, end: int) -> int:
+        """Go to the start of the last `lines` entries before `end`.
 
         Returns how many there are, at most `lines`. Skips an incomplete entry at the end, and ignores entries before
         invalid data.
         """
-        position = file.seek(0, os.SEEK_END)
+        position = end
         count = 0
         while count < lines and position >= _FRAMING_BYTES:
             size = _length(file, position - _LENGTH.size)
@@ -199,7 +198,7 @@ class LocalFormat:
             if size > ENTRY_BYTES_MAX or start < 0 or _length(file, start) != size:
                 if count:
                     break
-                return _seek_from_start(file, lines)
+                return _seek_from_start(file, lines, end)
             position = start
             count += 1
         file.seek(position)
@@ -212,10 +211,9 @@ class LocalFormat:
         return entries[0].time if entries else ""
 
 
-def _seek_from_start(file: IO[bytes], lines: int) -> int:
+def _seek_from_start(file: IO[bytes], lines: int, end: int) -> int:
     # The end is damaged: count complete entries from the beginning.
     starts: list[int] = []
-    end = file.seek(0, os.SEEK_END)
     position = 0
     while position + _FRAMING_BYTES <= end:
         size = _length(file, position)

@@ -85,6 +85,9 @@ class History:
 
     def open(self) -> None:
         self._sources = open_sources(self._path, self._format, since_ns=self._query.since_ns)
+        if not (self._query.follow or self._query.catches_up):
+            for source in self._sources:
+                source.freeze()
         if self._query.tail != ALL_LINES:
             self._skip(self._query.tail)
 
