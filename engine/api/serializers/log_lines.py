@@ -13,6 +13,8 @@ from engine.drivers.interfaces.logs import LogEntry
 from engine.lib.gocompat.rfc3339 import fixed_time
 
 _STREAM_NUMBERS = {"stdin": 0, "stdout": 1, "stderr": 2}
+_PART_BYTES_MIN = (16 << 10) - 3
+"""A long line is cut at 16 KiB, before a character. Shorter text without a newline is the end of a run's output."""
 
 
 class LogRenderer:
@@ -26,8 +28,8 @@ class LogRenderer:
         self._multiplexed = multiplexed
         self._timestamps = timestamps
         self._details = details
-        self._unfinished: set[str] = set()
-        """Streams whose last entry was a partial line: the next part continues it, without a timestamp."""
+        self._long_line_times: dict[str, str] = {}
+        """By stream, when its unfinished long line began. Log shippers join the parts that have the same time."""
 
     def __call__(self, entries: list[LogEntry]) -> bytes:
         line: Callable[[LogEntry], bytes] = self._line if self._timestamps or self._details else _undecorated
@@ -42,17 +44,14 @@ class LogRenderer:
         return b"".join(pieces)
 
     def _line(self, entry: LogEntry) -> bytes:
-        text = entry.log
-        if entry.stream not in self._unfinished:
-            if self._details:
-                text = f"{attributes(entry.attrs)} {text}"
-            if self._timestamps:
-                text = f"{fixed_time(entry.time)} {text}"
-        if entry.log.endswith("\n"):
-            self._unfinished.discard(entry.stream)
-        else:
-            self._unfinished.add(entry.stream)
-        return text.encode(errors="surrogateescape")
+        text = _undecorated(entry)
+        time = self._long_line_times.pop(entry.stream, entry.time)
+        if len(text) >= _PART_BYTES_MIN and not text.endswith(b"\n"):
+            self._long_line_times[entry.stream] = time
+        prefix = f"{fixed_time(time)} " if self._timestamps else ""
+        if self._details:
+            prefix += f"{attributes(entry.attrs)} "
+        return prefix.encode() + text
 
 
 def attributes(attrs: Mapping[str, str] | None) -> str:

@@ -310,7 +310,11 @@ def test_lines_are_framed_and_marked_as_asked() -> None:
     assert LogRenderer(multiplexed=True)(entries[:1]) == b"\x01\0\0\0\0\0\0\x04one\n"
     assert LogRenderer(multiplexed=False)(entries) == b"one\npartial\n"
     marked = LogRenderer(multiplexed=False, timestamps=True, details=True)(entries)
-    assert marked == (b"2023-11-14T22:13:20.500000000Z a=1,b=2+x one\n2023-11-14T22:13:21.000000000Z  partial\n")
+    assert marked == (
+        b"2023-11-14T22:13:20.500000000Z a=1,b=2+x one\n"
+        b"2023-11-14T22:13:21.000000000Z  part"
+        b"2023-11-14T22:13:22.000000000Z  ial\n"
+    )
 
 
 def test_timestamps_of_any_writer_are_normalized() -> None:
@@ -352,3 +356,11 @@ async def test_a_read_ends_where_the_log_ended_when_it_began(rotated: Path, catc
                 file.write(line(30))
             found = [text async for batch in batches for text in batch]
     assert found == [f"line {number}" for number in range(28, last + 1)]
+
+
+def test_each_part_of_a_long_line_has_the_time_of_the_first() -> None:
+    part = "€" * (16384 // 3)
+    written = [(part, "stdout"), ("other\n", "stderr"), (part, "stdout"), ("end\n", "stdout"), ("next\n", "stdout")]
+    render = LogRenderer(multiplexed=False, timestamps=True)
+    frames = [render([LogEntry(*entry, f"2023-11-14T22:13:0{second}Z")]) for second, entry in enumerate(written)]
+    assert [frame[:19] for frame in frames] == [b"2023-11-14T22:13:0%d" % second for second in (0, 1, 0, 0, 4)]

@@ -157,7 +157,7 @@ def _log_response(service: ServiceState, batches: AsyncGenerator[list[LogEntry]]
         try:
             async with contextlib.aclosing(batches):
                 async for entries in batches:
-                    # The CLI reads the task's ids in every frame, also in those that continue a long line.
+                    # The entries of several tasks are mixed, so one does not continue the long line of another.
                     if chunk := b"".join(new_renderer()([entry]) for entry in entries):
                         yield chunk
         except DriverError as error:
