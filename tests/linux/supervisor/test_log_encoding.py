@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from engine.drivers.linux.supervisor.logs import privileged
 from engine.drivers.linux.supervisor.logs.json_file import Encoder, escape, timestamp
-from engine.drivers.linux.supervisor.logs.lines import PARTIAL_SIZE
+from engine.drivers.linux.supervisor.logs.lines import PARTIAL_SIZE, Lines
 from engine.drivers.linux.supervisor.loop import Loop
 from tests.linux.logs.writers import file_writer
 from tests.support.cpu_time import cpu_time_s
@@ -138,3 +138,11 @@ def test_the_rest_of_a_read_is_not_copied_at_each_rotation(tmp_path: Path) -> No
     in_pieces_s = cpu_time_s(lambda: [log.feed("stdout", lines, NOW) for _ in range(100)])
     assert cpu_time_s(lambda: log.feed("stdout", lines * 100, NOW)) < 3 * in_pieces_s + 0.5
     log.leave(lambda: None)
+
+
+def test_a_character_survives_a_read_that_ends_at_the_size_of_a_part() -> None:
+    text = "€" * 8000
+    chunks = text.encode()[:PARTIAL_SIZE], text.encode()[PARTIAL_SIZE:] + b"\n"
+    assert "".join(json.loads(entry)["log"] for entry in encode(*chunks).splitlines()) == text + "\n"
+    lines = Lines()
+    assert "".join(part.decode() for chunk in chunks for part, _ in lines.feed(chunk)) == text

@@ -90,7 +90,7 @@ class Encoder:
             tail = data[cut:] if cut else data
             self._rest.append(tail)
             self._rest_size += len(tail)
-            if self._rest_size >= PARTIAL_SIZE:
+            if self._rest_size > PARTIAL_SIZE:
                 encoded += self._partials(ending)
         return encoded
 
@@ -118,7 +118,7 @@ class Encoder:
     def _partials(self, ending: bytes) -> bytes:
         rest = b"".join(self._rest)
         pieces = []
-        while len(rest) >= PARTIAL_SIZE:
+        while len(rest) > PARTIAL_SIZE:
             size = character_boundary(rest, PARTIAL_SIZE)
             pieces.append(b'{"log":"' + escape(rest[:size]) + ending)
             rest = rest[size:]

@@ -42,7 +42,7 @@ class Lines:
                 lines = [(line, None) for line in complete]
         if rest:
             self._rest.append(rest)
-            if sum(map(len, self._rest)) >= PARTIAL_SIZE:
+            if sum(map(len, self._rest)) > PARTIAL_SIZE:
                 self._emit_parts(lines)
         return lines
 
@@ -59,7 +59,7 @@ class Lines:
 
     def _emit_parts(self, lines: list[Line]) -> None:
         rest = b"".join(self._rest)
-        while len(rest) >= PARTIAL_SIZE:
+        while len(rest) > PARTIAL_SIZE:
             size = character_boundary(rest, PARTIAL_SIZE)
             lines.append((rest[:size], self._part(last=False)))
             rest = rest[size:]
@@ -100,12 +100,10 @@ class ByLine:
 
 
 def character_boundary(data: bytes, size: int) -> int:
-    """Return the largest cut <= size that does not split a UTF-8 character.
+    """Return the largest cut <= size that does not split a UTF-8 character. `data` is longer than `size`.
 
     moby does not check this, and loses the character.
     """
-    if size >= len(data):
-        return len(data)
     for cut in range(size, size - 4, -1):
         if data[cut] & 0xC0 != 0x80:
             return cut
