@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import socket
 import ssl
 import struct
@@ -586,3 +587,20 @@ def test_key_updates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, t
         turn_until(loop, lambda: sender._sock is None)
         assert time.thread_time() - began_s < 0.15
     thread.join()
+
+
+def test_refused_datagrams_follow_the_server_to_its_new_address(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as receiver, socket.socket(type=socket.SOCK_DGRAM) as stale:
+        receiver.bind(("127.0.0.1", 0))
+        port = receiver.getsockname()[1]
+        stale.connect(("127.0.0.2", port))
+        sender = outlet(loop, server(LogServer(network="udp", host="127.0.0.1", port=port)), stale.detach())
+        monotonic = time.monotonic
+        monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 60)
+
+        def arrives() -> bool:
+            sender.enqueue([b"line"])
+            return bool(select.select([receiver], [], [], 0)[0])
+
+        turn_until(loop, arrives)
+        sender.leave(lambda: None)

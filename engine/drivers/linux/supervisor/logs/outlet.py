@@ -39,6 +39,8 @@ LEAVE_MAX_S, RING_LEAVE_MAX_S = 600.0, 60.0
 """After this long a slow server is given up too, or ended runs would pile up. A ring takes much more memory."""
 LAST_WAIT_S = 2.0
 """The longest delay between attempts to connect after the process has ended."""
+REFUSED_RENEW_S = 10.0
+"""A udp socket whose datagrams are refused is replaced at this age, because the server may have a new address."""
 ACK_SIZE = 24
 UNACKED_BYTES_MAX = 4 << 20
 """Sending pauses while this much is not acknowledged, because only entries that were not sent can be dropped."""
@@ -72,7 +74,7 @@ class Outlet:
         self._loop = loop
         self._on_room = on_room
         self._oversize = oversize
-        self._datagrams = False
+        self._datagrams = self._was_refused = False
         self._sock: socket.socket | None = None
         self._connecting = self._awaits_dial = self._failure_logged = False
         self._queue: collections.deque[bytes] = collections.deque()
@@ -238,7 +240,7 @@ class Outlet:
     # ---- sending
 
     def _flush(self) -> None:
-        renew_s = self._policy["renew_s"]
+        renew_s = REFUSED_RENEW_S if self._was_refused else self._policy["renew_s"]
         idle = self._sock is not None and not self._in_flight and not self._unacked
         if renew_s and idle and time.monotonic() - self._dialled_at > renew_s:
             self._close_gracefully()
@@ -303,6 +305,7 @@ class Outlet:
             return False
         try:
             if refused:
+                self._was_refused = True
                 sock.send(self._unsent)
             elif self._oversize is not None:
                 self._oversize(sock, self._in_flight[0])
@@ -335,6 +338,7 @@ class Outlet:
         if not isinstance(sock, Fifo):
             sock.setblocking(False)
         self._datagrams = sock.type == socket.SOCK_DGRAM
+        self._was_refused = False
         self._dialled_at = time.monotonic()
         if self._server["tls"]:
             self._connecting = True
@@ -399,6 +403,7 @@ class Outlet:
         except ConnectionRefusedError:
             if not self._datagrams or sock.family == socket.AF_UNIX:
                 raise
+            self._was_refused = True
             return
         if not data and not self._datagrams:
             raise ConnectionResetError(errno.ECONNRESET, "closed by the server")
