@@ -7,7 +7,7 @@ import json
 import socket
 import sys
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import BinaryIO
 
 import msgspec
@@ -140,3 +140,16 @@ def test_a_driver_without_its_library_names_the_extra(monkeypatch: pytest.Monkey
         local_end.sendall(msgspec.json.encode(("awslogs", LogSubject(config={}, container_id="c", name="web"))) + b"\n")
         server._serve(remote_end)
         assert b"pip install 'ishmael[aws]'" in local_end.recv(1000)
+
+
+def test_a_slow_service_has_more_time_to_answer_than_to_accept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr(bounded_http, "CONNECT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
+        listener.settimeout(60)
+        with contextlib.closing(bounded_http.BoundedHttp()) as http:
+            answer = thread.submit(http.request, "POST", f"http://127.0.0.1:{listener.getsockname()[1]}", b"", {})
+            with listener.accept()[0] as client:
+                assert not wait([answer], timeout=0.3).done
+                client.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+                assert answer.result()[1] == b"ok"

@@ -11,11 +11,10 @@ from collections.abc import Mapping
 import httpcore
 import httpx
 
-from engine.drivers.linux.logging.shipper.destination import REQUEST_S, DestinationError
+from engine.drivers.linux.logging.shipper.destination import CONNECT_S, DEADLINE_S, DestinationError
 from engine.lib.printable import without_password
 from engine.lib.tls.contexts import client_context
 
-DEADLINE_S = 30.0
 ANSWER_BYTES_MAX = 1 << 16
 _host_authorities = functools.cache(client_context)
 
@@ -32,7 +31,9 @@ class BoundedHttp:
     def __init__(self, authority: str | None = None, name: str | None = None, *, verifies: bool = True) -> None:
         trusted = client_context(authority) if authority else _host_authorities()
         self._client = httpx.Client(
-            verify=verifies and trusted, timeout=REQUEST_S, headers={"Accept-Encoding": "identity"}
+            verify=verifies and trusted,
+            timeout=httpx.Timeout(DEADLINE_S, connect=CONNECT_S),
+            headers={"Accept-Encoding": "identity"},
         )
         self._name = name
         self._is_late = False

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-REQUEST_S = 10.0
+CONNECT_S = 10.0
+DEADLINE_S = 30.0
+"""The time for a response, as in moby's driver splunk. After it, a batch that may have arrived is sent again."""
 RECORD_BYTES_MAX = (256 << 10) - 26
 """The limit of CloudWatch Logs, which is the lowest."""
 

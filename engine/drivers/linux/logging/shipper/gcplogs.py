@@ -18,7 +18,13 @@ from google.auth.exceptions import GoogleAuthError
 from google.auth.transport.requests import AuthorizedSession
 
 from engine.aggregates.values.logging.subject import LogSubject, attributes
-from engine.drivers.linux.logging.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
+from engine.drivers.linux.logging.shipper.destination import (
+    CONNECT_S,
+    DEADLINE_S,
+    Destination,
+    DestinationError,
+    LogRecord,
+)
 from engine.lib.gocompat.json_fields import omit_empty
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 
@@ -86,7 +92,7 @@ class CloudLogging(Destination):
     def _write(self, log: str, entries: Sequence[object]) -> None:
         place = {"logName": f"projects/{self._project}/logs/{log}", "resource": self._resource}
         body = {**place, "entries": entries, "partialSuccess": True}
-        response = self._session.post(self._url, json=body, timeout=REQUEST_S)
+        response = self._session.post(self._url, json=body, timeout=(CONNECT_S, DEADLINE_S))
         if response.status_code != 200:
             raise DestinationError(f"{response.status_code} {response.text}", response.status_code)
 
