@@ -432,11 +432,19 @@ class _Action:
                 if self._peek() != ")":
                     raise self._template.error_at(self._line, "unclosed left paren")
                 self._position += 1
-        if self._position < len(self._tokens) and self._tokens[self._position][0] == "fields" and word == "(":
+        if word == "(" and self._is_at_attached_fields():
             _, chain, chain_offset = self._tokens[self._position]
             self._position += 1
             return self._chain(value, chain, chain_offset, top=False)
         return value
+
+    def _is_at_attached_fields(self) -> bool:
+        """Whether fields follow a `)` directly, as in `(x).Name`. In `(x) .Name` they are the next argument."""
+        if self._position >= len(self._tokens):
+            return False
+        _, _, parenthesis_offset = self._tokens[self._position - 1]
+        kind, _, offset = self._tokens[self._position]
+        return kind == "fields" and offset == parenthesis_offset + 1
 
     def _chain(self, owner: object, chain: str, offset: int, *, top: bool) -> object:
         for number, name in enumerate(chain[1:].split(".")):

@@ -37,6 +37,7 @@ WEB = LogSubject(
         ("{{.ContainerName}} {{.ContainerEntrypoint}}", "/web nginx"),
         ("a {{- .Name -}} b{{/* not said */}}", "awebb"),
         ("{{(.ExtraAttributes nil).STAGE}}", "prod"),
+        ('{{or (index .ContainerLabels "missing") .Name}}', "web"),
     ],
 )
 def test_a_tag_template_is_filled_from_the_container(text: str, filled: str) -> None:
