@@ -74,14 +74,14 @@ def _fluentd_server(address: str) -> LogServer:
     if url.path:
         raise ValueError("should not contain a path element")
     host, port = _host_and_port(url, FLUENTD_PORT)
-    return LogServer(network=url.scheme, host=host or "127.0.0.1", port=port)
+    return LogServer(network=url.scheme, host=host, port=port)
 
 
 def _host_and_port(url: urllib.parse.SplitResult, port: int) -> tuple[str, int]:
     _, separator, written = url.netloc.rpartition(":")
     if separator and "]" not in written and not written.isdecimal():
         raise ValueError(f"parse {quoted(url.geturl())}: invalid port {quoted(':' + written)} after host")
-    return url.hostname or "", url.port or port
+    return url.hostname or "127.0.0.1", url.port or port
 
 
 def facility(text: str) -> int:

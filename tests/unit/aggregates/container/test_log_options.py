@@ -15,6 +15,7 @@ from engine.aggregates.container.log_options import (
     with_daemon_defaults,
 )
 from engine.aggregates.values.container.config import LogConfig
+from engine.aggregates.values.logging.servers import LogServer, gelf_server, syslog_server
 from engine.lib.errors import Reason, Rejected
 
 GUIDE = Path(__file__).parents[4] / "docs/guides/logs.md"
@@ -174,3 +175,8 @@ def test_the_design_page_names_every_driver_and_option() -> None:
 def test_a_switch_of_awslogs_must_be_a_boolean(name: str) -> None:
     with pytest.raises(Rejected, match="perhaps"):
         check_log_options(LogConfig(type="awslogs", config={"awslogs-group": "a", name: "perhaps"}))
+
+
+def test_an_address_without_a_host_means_ipv4_loopback() -> None:
+    expected = LogServer(network="udp", host="127.0.0.1", port=514)
+    assert syslog_server("udp://:514") == gelf_server("udp://:514") == expected
