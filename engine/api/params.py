@@ -79,10 +79,12 @@ class Query:
         return number
 
     def timestamp_ns(self, key: str, *, now_ns: int) -> int | None:
-        """Return a time in UTC nanoseconds; None if it is missing or empty."""
+        """Return a bound of a range of time in UTC nanoseconds; None if there is none."""
         text = self.text(key)
-        error_prefix = f'invalid value for "{key}": invalid timestamp "{text}"'
-        return timestamps.timestamp_ns(text, now_ns=now_ns, error_prefix=error_prefix) if text else None
+        try:
+            return timestamps.bound_ns(text, now_ns=now_ns) if text else None
+        except ValueError as error:
+            raise Rejected(Reason.INVALID, f'invalid value for "{key}": invalid timestamp "{text}": {error}') from error
 
     def object_version(self, kind: str) -> int:
         """Return the version of a swarm's object on which an update is based.

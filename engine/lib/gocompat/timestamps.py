@@ -14,6 +14,7 @@ from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.duration import parse_duration
 
+_ZERO_TIME_NS = -62_135_596_800 * SECOND_NS
 _UNIX = regexp.compile(r"(?P<seconds>[+-]?[0-9]{1,19})(?:\.(?P<fraction>[0-9]*))?")
 _CALENDAR = regexp.compile(
     r"(?P<date>\d{4}-\d{2}-\d{2})"
@@ -22,12 +23,13 @@ _CALENDAR = regexp.compile(
 )
 
 
-def timestamp_ns(text: str, *, now_ns: int, error_prefix: str = "failed to parse value as time or duration") -> int:
+def timestamp_ns(text: str, *, now_ns: int) -> int:
     """Convert a Unix time, a calendar time or a duration before now to UTC nanoseconds.
 
     Raises:
         Rejected: INVALID if the text is none of these, or outside the years 1678 to 2262.
     """
+    error_prefix = "failed to parse value as time or duration"
     try:
         moment = _moment_ns(text, now_ns)
     except ValueError as error:
@@ -35,6 +37,19 @@ def timestamp_ns(text: str, *, now_ns: int, error_prefix: str = "failed to parse
     if not -(2**63) <= moment < 2**63:
         raise Rejected(Reason.INVALID, f'{error_prefix}: "{text}": value out of range')
     return moment
+
+
+def bound_ns(text: str, *, now_ns: int) -> int | None:
+    """Convert a bound of a range of time to the nearest UTC nanoseconds that fit in 64 bits.
+
+    Returns:
+        None for Go's zero time, 0001-01-01, which clients send for "no bound".
+
+    Raises:
+        ValueError: The text is no time or duration.
+    """
+    moment = _moment_ns(text, now_ns)
+    return None if moment == _ZERO_TIME_NS else max(-(2**63), min(moment, 2**63 - 1))
 
 
 def _moment_ns(text: str, now_ns: int) -> int:

@@ -366,3 +366,11 @@ def test_null_in_a_list_or_a_map_is_the_zero_value() -> None:
     decoded = decode_json(body, CreateBody)
     assert (decoded.exposed_ports, decoded.labels, decoded.cmd) == ({"80/tcp": {}}, {"k": ""}, ("",))
     assert decoded.host_config.mounts == (Mount(),)
+
+
+@pytest.mark.parametrize(
+    ("text", "bound_ns"),
+    [("-62135596800.000000000", None), ("-62135596799", -(2**63)), ("32472144000", 2**63 - 1), ("5", 5 * NS)],
+)
+def test_a_range_of_time_may_have_distant_bounds(text: str, bound_ns: int | None) -> None:
+    assert Query({"until": [text]}).timestamp_ns("until", now_ns=0) == bound_ns
