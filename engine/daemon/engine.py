@@ -416,7 +416,11 @@ class Engine:
         async with cancelled_at_exit() as nursery:
             nursery.start_soon(self._keep_room_for_stops)
             await shutdown.stop_containers(
-                self.store, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s, cause
+                self.store,
+                self._drivers.streams,
+                self.config.shutdown_timeout_s,
+                self.config.default_stop_timeout_s,
+                cause,
             )
         await self._reactors.volumes.mounts.release_all()
         await self._reactors.plugins.stop_all()

@@ -13,6 +13,7 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import SURVIVORS_ACTOR, TEARDOWN_ACTOR
+from engine.drivers.interfaces.runtime import Streams
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Rejected, StuckError
 from engine.planning.container.start_order import RECORDED_MAX, DependencyGraph, stopped_before
@@ -26,17 +27,20 @@ MARGIN_S = 5
 ROOM_INTERVAL_S = 0.2
 FULL_DISK_S = MARGIN_S - 1
 """How long a stop waits for room in the log. It is less than any time limit, so that the error is not lost."""
+OUTPUT_S = 10
+"""How long a log server has for the last output of a stopped container. The copier may end with the host afterwards."""
 DEPENDENTS_S = 30
 """How long a container waits for its dependents to end. It needs its own stop before systemd kills the engine."""
 
 
-async def stop_containers(store: StateStore, timeout_s: int, default_s: int, cause: Cause) -> None:
+async def stop_containers(store: StateStore, streams: Streams, timeout_s: int, default_s: int, cause: Cause) -> None:
     """Stop every container, including those that are about to start, and wait. Dependents are stopped first.
 
     Source: moby daemon/daemon.go (shutdownTimeout).
 
     Args:
         store: The log and its projections.
+        streams: Tells when the output of a container has reached its log.
         timeout_s: The timeout for each container, from its turn on. Raised to the longest stop timeout plus five
             seconds. -1 waits without limit, and so does a container with a stop timeout of -1.
         default_s: The timeout for containers without a stop timeout.
@@ -63,6 +67,8 @@ async def stop_containers(store: StateStore, timeout_s: int, default_s: int, cau
             if await _retry_while_full(partial(request, state, after[:RECORDED_MAX])):
                 await store.pump.until(CONTAINER, state.container_id, lambda now: not now.alive)
             ended[state.container_id].set()
+            with trio.move_on_after(OUTPUT_S), suppress(DriverError):
+                await streams.drained(state.container_id, state.run)
 
     async with trio.open_nursery() as nursery:
         for state in running:

@@ -15,6 +15,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
+from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.explanations import listed_failures, project_changes
 from tests.simulation.machine import Behaviour
 from tests.support.stories.engine import World, play
@@ -519,5 +520,19 @@ def test_a_probe_that_a_pause_has_interrupted_does_not_count(tell: Any, verbs: l
         go_on.set()
         await trio.sleep(15)
         assert site.world.state("db").health.status is HealthStatus.HEALTHY
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("server_s", "shutdown_s"), [(6, 6), (1000, 12)])
+def test_a_shutdown_waits_a_while_for_a_slow_log_server(
+    tell: Any, monkeypatch: pytest.MonkeyPatch, server_s: int, shutdown_s: int
+) -> None:
+    async def story(site: Site) -> None:
+        await site.run("web")
+        began = trio.current_time()
+        monkeypatch.setattr(SimulatedRuntime, "drained", lambda *_: trio.sleep_until(began + server_s))
+        await site.world.lives.engine.stop_containers()
+        assert trio.current_time() - began == pytest.approx(shutdown_s, abs=1)
 
     tell(story)
