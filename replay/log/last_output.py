@@ -76,7 +76,7 @@ def _json_lines(data: bytes) -> Iterator[Line]:
     for line in data.splitlines():
         try:
             yield msgspec.json.decode(line, type=Line)
-        except msgspec.MsgspecError:
+        except (msgspec.MsgspecError, UnicodeDecodeError):
             continue  # the first line is usually incomplete
 
 

@@ -364,3 +364,9 @@ def test_each_part_of_a_long_line_has_the_time_of_the_first() -> None:
     render = LogRenderer(multiplexed=False, timestamps=True)
     frames = [render([LogEntry(*entry, f"2023-11-14T22:13:0{second}Z")]) for second, entry in enumerate(written)]
     assert [frame[:19] for frame in frames] == [b"2023-11-14T22:13:0%d" % second for second in (0, 1, 0, 0, 4)]
+
+
+async def test_an_entry_that_is_torn_inside_a_character_is_left_out(tmp_path: Path) -> None:
+    path = tmp_path / "x-json.log"
+    path.write_bytes(line(1) + '{"log":"5 €'.encode()[:-1] + line(3))
+    assert await read(path, LogQuery()) == ["line 1", "line 3"]

@@ -67,7 +67,7 @@ class JsonFileFormat:
         self._rest = data[cut:]
         try:
             return self._decoder.decode_lines(data[:cut])
-        except msgspec.MsgspecError:
+        except (msgspec.MsgspecError, UnicodeDecodeError):
             return self._salvage(data[:cut])
 
     def _salvage(self, data: bytes) -> list[LogEntry]:
@@ -82,7 +82,7 @@ class JsonFileFormat:
                 try:
                     entries.append(self._decoder.decode(piece))
                     break
-                except msgspec.MsgspecError:
+                except (msgspec.MsgspecError, UnicodeDecodeError):
                     continue
         return entries
 
@@ -112,5 +112,5 @@ class JsonFileFormat:
         """Return the time in the first entry; "" if it cannot be decoded."""
         try:
             return msgspec.json.decode(head.partition(b"\n")[0], type=_Timed).time
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, UnicodeDecodeError):
             return ""
