@@ -142,3 +142,14 @@ async def test_an_open_log_is_read_to_its_end_even_if_it_is_removed(tmp_path: Pa
             assert await anext(batches) == []
             shutil.rmtree(path.parent)
             assert [line async for batch in batches for line in batch] == lines(1, 5)
+
+
+@pytest.mark.parametrize("count", range(64, 72))
+async def test_zeros_after_a_power_cut_are_no_lines(tmp_path: Path, count: int) -> None:
+    path = tmp_path / "container.log"
+    writer = Writer(path)
+    writer.write(2)
+    with path.open("ab") as file:
+        file.write(bytes(count))
+    writer.write(2)
+    assert await read(path, LogQuery()) == lines(1, 4)

@@ -90,7 +90,7 @@ class LocalFormat:
             size = _size_at(data, position)
             if size is None:
                 break
-            if size < 0:
+            if size <= 0:  # No entry is empty, but a power cut can leave zeros.
                 position = _resume(data, position + 1)
                 continue
             start = position + _LENGTH.size
