@@ -23,6 +23,7 @@ from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCop
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.storage.tree import rehearsing
 from engine.drivers.linux.storage.tree.mirroring import Mirror
 from engine.drivers.linux.storage.tree.reverting import Reversion
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
@@ -605,3 +606,15 @@ async def test_a_folder_is_restored_on_a_disk_that_its_container_has_filled(linu
         await linux.rehearse_restore("one", folder)
         await linux.restore_folder("one", folder)
         assert os.listdir(config) == ["a-page"]
+
+
+@pytest.mark.parametrize("in_snapshot", ["media/films", "media", "other"])
+def test_a_restore_refuses_a_mount_that_only_its_worker_sees(tmp_path: Path, in_snapshot: str) -> None:
+    """The kernel mounts a nested NFS export in the namespace of the process that enters it."""
+    (tmp_path / "snapshot" / in_snapshot).mkdir(parents=True)
+    export = tmp_path / "present/media/films"
+    export.mkdir(parents=True)
+    program = f"from {rehearsing.__name__} import rehearse; rehearse('{tmp_path}/snapshot', '{tmp_path}/present')"
+    command = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs export "$0" && exec "$@"', str(export)]
+    done = subprocess.run([*command, sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "another file system is mounted there" in done.stderr

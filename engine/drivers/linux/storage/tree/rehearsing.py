@@ -14,10 +14,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
 from typing import NamedTuple
 
+from engine.drivers.linux.libc import RESOLVE_NO_XDEV, openat2
 from engine.drivers.linux.storage.tree.mirroring import opened, status_of
 from engine.drivers.linux.storage.tree.reverting import owner_of, set_owner_and_mode
 from engine.drivers.linux.storage.tree.spilling import Table
-from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, ENTRY, DirectoryMovedError, Walk, entries_below
+from engine.drivers.linux.storage.tree.walking import (
+    CHANGED_MEANWHILE,
+    DIRECTORY,
+    ENTRY,
+    DirectoryMovedError,
+    Walk,
+    entries_below,
+)
 from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED, list_xattrs
 
 _NO_REFUSAL = (*CHANGED_MEANWHILE, errno.ENOSPC, errno.EDQUOT)
@@ -64,8 +72,10 @@ def _writes_for_entry(walk: Walk, name: bytes) -> Iterator[_Write]:
     """Yield what a restore does to an entry. A directory that both trees have is entered instead."""
     before, now = (status_of(directory, name) for directory in walk.directories)
     was_directory = before is not None and stat.S_ISDIR(before.st_mode)
-    if now is not None and stat.S_ISDIR(now.st_mode) and not was_directory:
-        _check_removable(walk.directories[1], name)
+    if now is not None and stat.S_ISDIR(now.st_mode):
+        _check_no_mount(walk.directories[1], name)
+        if not was_directory:
+            _check_removable(walk.directories[1], name)
     if before is None:
         yield _Write()
     elif not was_directory:
@@ -94,7 +104,18 @@ def _check_removable(parent: int, tree: bytes) -> None:
             if not is_writable:
                 raise OSError(errno.EACCES, "cannot delete the files in it: permission denied")
             if stat.S_ISDIR(status.st_mode):
+                _check_no_mount(directory, name)
                 walk.enter()
+
+
+def _check_no_mount(parent: int, name: bytes) -> None:
+    """Raise OSError for a mount point. The host's table lacks a nested NFS export until somebody enters it."""
+    try:
+        os.close(openat2(parent, name, DIRECTORY, resolve=RESOLVE_NO_XDEV))
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        raise OSError(errno.EXDEV, "another file system is mounted there") from error
 
 
 def _writes_for_directory(walk: Walk) -> Iterator[_Write]:
