@@ -21,7 +21,9 @@ FUNCTION_CALLS_MAX = 14_500
 SYSTEM_CALLS_MAX = 370
 WAITING_CALLS = ("futex", "epoll_wait", "epoll_pwait", "recvfrom", "clock_gettime", "restart_syscall")
 """Their number depends on how the threads are scheduled."""
-RUNS = 15
+RUNS = 60
+"""On a busy machine, periodic work falls into most runs."""
+NETWORK_SAMPLES = 15
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +90,7 @@ def test_the_160th_network_costs_little_more_than_the_first() -> None:
             before = engine.function_calls()
             engine.post("/networks/create", {"Name": f"network-{number}"})
             counts.append(engine.function_calls() - before)
-    first = min(counts[:RUNS])
-    last = min(counts[-RUNS:])
+    first = min(counts[:NETWORK_SAMPLES])
+    last = min(counts[-NETWORK_SAMPLES:])
     print(f"function calls of the first networks: {first}; of the last: {last}")
     assert last <= 1.5 * first
