@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import select
 import socket
@@ -183,6 +184,27 @@ async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_other
         ruleset = await world.inside(near.fd, lambda: subprocess.getoutput("nft list ruleset"))
         assert unchanged in ruleset
         assert removed not in ruleset
+
+
+@pytest.mark.parametrize("reused_by", ["service", "container"])
+async def test_a_udp_flow_follows_a_virtual_address_that_is_removed_and_used_again(reused_by: str) -> None:
+    async with two_hosts() as (world, near, far):
+        await near.overlays.apply(near.path_to(far, False))
+        await far.overlays.apply(far.path_to(near, False))
+        address = "10.0.1.100" if reused_by == "service" else "10.0.1.2"
+        others = {"10.0.1.101": ("10.0.1.2",)}
+        states = [others | {address: ("10.0.1.9",)}, others]
+        if reused_by == "service":
+            states.append(others | {address: ("10.0.1.2",)})
+        await near.overlays.balance(near.fd, states[0])
+        with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
+            server.bind(("", 53))
+            for old, new in itertools.pairwise(states):
+                client.sendto(b"lost", (address, 53))
+                assert await near.overlays.rebalance([VipUpdate(near.fd, old, new)]) == [None]
+            client.sendto(b"moved", (address, 53))
+            server.settimeout(DEADLINE_S)
+            assert server.recv(16) == b"moved"
 
 
 @pytest.mark.parametrize("encrypted", [False, True])

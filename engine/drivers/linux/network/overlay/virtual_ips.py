@@ -100,16 +100,17 @@ def _update(cleanup: contextlib.ExitStack, old: VirtualIPs, new: VirtualIPs) -> 
         netfilter = cleanup.enter_context(transport.open_socket(transport.NETFILTER))
         with contextlib.suppress(OSError):  # A container with NET_ADMIN may have changed the table.
             transport.batch(netfilter, list(_changes(old, new)))
-            has_lost_backends = any(set(backends).difference(new.get(vip, ())) for vip, backends in old.items())
-            if has_lost_backends and _has_used_udp(netfilter):
-                _move_udp_flows(new)
+            changed = (vip for vip in old.keys() | new.keys() if old.get(vip) != new.get(vip))
+            has_lost_targets = any(set(_targets(old, vip)).difference(_targets(new, vip)) for vip in changed)
+            if has_lost_targets and _has_used_udp(netfilter):
+                _move_udp_flows(old, new)
             return
         netfilter.close()  # It may have more errors than were read.
     requests = _whole_table(new)
     if new:  # The record of UDP flows is lost with the table, so there may be some from now on.
         requests.append(_elements(nftsocket.NFT_MSG_NEWSETELEM, _USED, [_element(_UDP)]))
     transport.batch(cleanup.enter_context(transport.open_socket(transport.NETFILTER)), requests)
-    _move_udp_flows(new)
+    _move_udp_flows(old, new)
 
 
 def _refused(error: OSError) -> DriverError:
@@ -126,9 +127,17 @@ def _has_used_udp(netfilter: socket.socket) -> bool:
     return True
 
 
-def _move_udp_flows(vips: VirtualIPs) -> None:
-    """Delete the flows to backends that are gone, so that their next packet picks another."""
-    conntrack.forget_misdirected(range(1 << 16), lambda vip, _, backend: vip in vips and backend not in vips[vip])
+def _targets(vips: VirtualIPs, address: str) -> Sequence[str]:
+    """Return the addresses at which a new UDP flow to this address can arrive."""
+    return vips.get(address, (address,))
+
+
+def _move_udp_flows(old: VirtualIPs, new: VirtualIPs) -> None:
+    """Delete the flows that the new rules would lead elsewhere, so that their next packet picks a target again."""
+    vips = old.keys() | new.keys()
+    conntrack.forget_misdirected(
+        range(1 << 16), lambda vip, _, target: vip in vips and target not in _targets(new, vip)
+    )
 
 
 def _whole_table(vips: VirtualIPs) -> list[bytes]:
