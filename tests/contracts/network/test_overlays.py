@@ -207,6 +207,30 @@ async def test_a_udp_flow_follows_a_virtual_address_that_is_removed_and_used_aga
             assert server.recv(16) == b"moved"
 
 
+async def test_new_clients_of_a_virtual_address_begin_with_different_tasks_and_take_them_in_turn() -> None:
+    async with two_hosts() as (world, near, far):
+        await near.overlays.apply(near.path_to(far, False))
+        await far.overlays.apply(far.path_to(near, False))
+        with await world.inside(near.fd, udp) as one, await world.inside(far.fd, udp) as two:
+            one.bind(("", 53))
+            two.bind(("", 53))
+            client_ports = itertools.count(2000)
+
+            async def next_task() -> socket.socket:
+                with await world.inside(near.fd, udp) as client:
+                    client.bind(("", next(client_ports)))
+                    client.sendto(b"?", ("10.0.1.100", 53))
+                (task,) = select.select([one, two], [], [], DEADLINE_S)[0]
+                task.recv(1)
+                return task
+
+            orders = set()
+            for _ in range(40):
+                await near.overlays.balance(near.fd, {"10.0.1.100": ("10.0.1.1", "10.0.1.2")})
+                orders.add((await next_task(), await next_task(), await next_task()))
+            assert orders == {(one, two, one), (two, one, two)}
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
 async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(

@@ -14,6 +14,7 @@ import functools
 import ipaddress
 import itertools
 import os
+import secrets
 import socket
 import sys
 from collections.abc import Iterator, Sequence
@@ -194,7 +195,7 @@ def _changes(old: VirtualIPs, new: VirtualIPs) -> Iterator[bytes]:
     for vip, backends in new.items():
         if backends != old.get(vip):
             yield _flush_chain(vip) if vip in old else _new_chain(vip)
-            yield _balancing_rule(vip, backends)
+            yield _vip_rules(vip, backends)
 
 
 def _flush_chain(vip: str) -> bytes:
@@ -207,30 +208,48 @@ def _new_chain(vip: str) -> bytes:
     return b"".join(_TABLE.chain(_chain(vip))) + _elements(nftsocket.NFT_MSG_NEWSETELEM, _family_of(vip).map, [element])
 
 
-@cached(bytes_max=12 << 20)
-def _balancing_rule(vip: str, backends: tuple[str, ...]) -> bytes:
-    """`dnat to numgen inc mod 2 map { 0 : FIRST, 1 : SECOND }`, or `reject` if there is no backend."""
+def _vip_rules(vip: str, backends: tuple[str, ...]) -> bytes:
     if not backends:
-        return _TABLE.rule(_chain(vip), [expression("reject", type=_ICMPX_UNREACHABLE, icmp_code=_PORT_UNREACHABLE)])
+        return _refusing_rules(vip)
+    set_id, new_map = _backend_map(vip, backends)
+    # Each client counts for itself. If all began with the same backend, it would get all that connect only once.
+    first = secrets.randbelow(len(backends))
+    return new_map + _balancing_rule(vip, set_id, len(backends), first)
+
+
+@cached(bytes_max=1 << 20)
+def _refusing_rules(vip: str) -> bytes:
+    return _TABLE.rule(_chain(vip), [expression("reject", type=_ICMPX_UNREACHABLE, icmp_code=_PORT_UNREACHABLE)])
+
+
+@cached(bytes_max=12 << 20)
+def _backend_map(vip: str, backends: tuple[str, ...]) -> tuple[int, bytes]:
+    """Return the id and the requests of `{ 0 : A, 1 : B, 2 : A }`, in which a round can begin with any backend."""
     family = _family_of(vip)
     set_id = next(_set_ids)
-    keys = {"key_type": _INTEGER_TYPE, "key_len": 4, "userdata": _KEYS_IN_HOST_ORDER}
-    values = {"data_type": family.address_type, "data_len": family.address_bytes}
-    size = nested("SET_DESC", size=len(backends))
-    requests = [_new_set(_ANONYMOUS_MAP, set_id, "ANONYMOUS", "CONSTANT", "MAP", desc=size, **keys, **values)]
     elements = [
         _element(index.to_bytes(4, sys.byteorder), data=data(_packed(backend)))
-        for index, backend in enumerate(backends)
+        for index, backend in enumerate(backends + backends[:-1])
     ]
+    keys = {"key_type": _INTEGER_TYPE, "key_len": 4, "userdata": _KEYS_IN_HOST_ORDER}
+    values = {"data_type": family.address_type, "data_len": family.address_bytes}
+    size = nested("SET_DESC", size=len(elements))
+    requests = [_new_set(_ANONYMOUS_MAP, set_id, "ANONYMOUS", "CONSTANT", "MAP", desc=size, **keys, **values)]
     for start in range(0, len(elements), _ELEMENTS_PER_REQUEST):
         part = elements[start : start + _ELEMENTS_PER_REQUEST]
         requests.append(_elements(nftsocket.NFT_MSG_NEWSETELEM, _ANONYMOUS_MAP, part, set_id=set_id))
+    return set_id, b"".join(requests)
+
+
+@cached(bytes_max=4 << 20)
+def _balancing_rule(vip: str, set_id: int, count: int, first: int) -> bytes:
+    """`dnat to numgen inc mod COUNT offset FIRST map { ... }`."""
     rule = [
-        nested("EXPR", name="numgen", data=nested("NG", dreg=REGISTER, modulus=len(backends), type=_INCREMENTAL)),
+        nested("EXPR", name="numgen", data=nested("NG", dreg=REGISTER, modulus=count, type=_INCREMENTAL, offset=first)),
         expression("lookup", set=_ANONYMOUS_MAP, set_id=set_id, sreg=REGISTER, dreg=REGISTER),
-        expression("nat", type=nftables.DNAT, family=family.number, reg_addr_min=REGISTER),
+        expression("nat", type=nftables.DNAT, family=_family_of(vip).number, reg_addr_min=REGISTER),
     ]
-    return b"".join(requests) + _TABLE.rule(_chain(vip), rule)
+    return _TABLE.rule(_chain(vip), rule)
 
 
 def _new_set(name: str, set_id: int, /, *flags: str, **attributes: object) -> bytes:
