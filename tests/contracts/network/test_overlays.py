@@ -231,6 +231,29 @@ async def test_new_clients_of_a_virtual_address_begin_with_different_tasks_and_t
             assert orders == {(one, two, one), (two, one, two)}
 
 
+async def test_a_virtual_address_serves_the_clients_behind_a_container_that_forwards() -> None:
+    """The host stands for a client of a VPN whose gateway is the container."""
+    async with two_hosts() as (world, near, far):
+        await near.overlays.apply(near.path_to(far, False))
+        await far.overlays.apply(far.path_to(near, False))
+        await near.overlays.balance(near.fd, {"10.0.1.100": ("10.0.1.2",), "10.0.1.101": ()})
+        await world.serve_tcp(far.fd, 80)
+        client = f"""
+            ip link add vpn up type veth peer vpn netns /proc/{os.getpid()}/fd/{near.fd}
+            ip address add 192.168.9.2/24 dev vpn
+            ip route add 10.0.1.0/24 via 192.168.9.1"""
+        gateway = """
+            ip link set vpn up
+            ip address add 192.168.9.1/24 dev vpn
+            echo 1 > /proc/sys/net/ipv4/ip_forward
+            nft 'table ip vpn { chain out { type nat hook postrouting priority 100; masquerade; }; }'"""
+        subprocess.run(["sh", "-ec", client], check=True)
+        await world.inside(near.fd, lambda: subprocess.run(["sh", "-ec", gateway], check=True))
+        assert await world.ask_tcp(-1, "10.0.1.100", 80) == "80 10.0.1.1"
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_tcp(-1, "10.0.1.101", 80)
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
 async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(

@@ -151,12 +151,13 @@ def _empty_table() -> tuple[bytes, ...]:
     requests = [
         _TABLE.create(),
         _new_set(_USED, next(_set_ids), "EVAL", key_type=_PROTOCOL_TYPE, key_len=1, desc=nested("SET_DESC", size=4)),
-        *_TABLE.chain("output", nftables.OUTPUT),
         *_TABLE.chain("postrouting", nftables.POSTROUTING, [_note_udp_rule()]),
     ]
     for family in (_IPV4, _IPV6):
         types = {"key_type": family.address_type, "key_len": family.address_bytes, "data_type": _VERDICT_TYPE}
-        requests += [_new_set(family.map, next(_set_ids), "MAP", **types), _TABLE.rule("output", _lookup_rule(family))]
+        requests.append(_new_set(family.map, next(_set_ids), "MAP", **types))
+    for name, hook in (("output", nftables.OUTPUT), ("prerouting", nftables.PREROUTING)):
+        requests += _TABLE.chain(name, hook, [_lookup_rule(_IPV4), _lookup_rule(_IPV6)])
     return tuple(requests)
 
 
