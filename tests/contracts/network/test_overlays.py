@@ -254,6 +254,23 @@ async def test_a_virtual_address_serves_the_clients_behind_a_container_that_forw
             await world.ask_tcp(-1, "10.0.1.101", 80)
 
 
+async def test_datagrams_can_be_sent_to_a_virtual_address_without_tasks() -> None:
+    async with two_hosts() as (world, near, far):
+        await near.overlays.apply(near.path_to(far, False))
+        await far.overlays.apply(far.path_to(near, False))
+        vip = "10.0.1.100"
+        await near.overlays.balance(near.fd, {vip: ()})
+        with pytest.raises(ConnectionRefusedError):
+            await world.ask_udp(near.fd, vip, 53)
+        with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
+            server.bind(("", 53))
+            client.sendto(b"lost", (vip, 53))
+            assert await near.overlays.rebalance([VipUpdate(near.fd, {vip: ()}, {vip: ("10.0.1.2",)})]) == [None]
+            client.sendto(b"served", (vip, 53))
+            server.settimeout(DEADLINE_S)
+            assert server.recv(16) == b"served"
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
 async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(

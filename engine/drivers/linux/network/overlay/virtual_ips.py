@@ -60,9 +60,11 @@ class _Family(NamedTuple):
     address_type: int
     address_bytes: int
     destination_offset: int
+    loopback: str
 
 
-_IPV4, _IPV6 = _Family(socket.AF_INET, "vips_ip", 7, 4, 16), _Family(socket.AF_INET6, "vips_ip6", 8, 16, 24)
+_IPV4 = _Family(socket.AF_INET, "vips_ip", 7, 4, 16, "127.0.0.1")
+_IPV6 = _Family(socket.AF_INET6, "vips_ip6", 8, 16, 24, "::1")
 
 
 def install(vips: VirtualIPs) -> None:
@@ -130,7 +132,7 @@ def _has_used_udp(netfilter: socket.socket) -> bool:
 
 def _targets(vips: VirtualIPs, address: str) -> Sequence[str]:
     """Return the addresses at which a new UDP flow to this address can arrive."""
-    return vips.get(address, (address,))
+    return vips.get(address, (address,)) or (_family_of(address).loopback,)
 
 
 def _move_udp_flows(old: VirtualIPs, new: VirtualIPs) -> None:
@@ -182,9 +184,12 @@ def _note_udp_rule() -> Rule:
         nftables.unequal(bytes(4)),
         meta(Meta.NFT_META_OIFNAME),
         nftables.unequal(b"lo".ljust(16, b"\0")),
-        meta(Meta.NFT_META_L4PROTO),
-        expression("dynset", set_name=_USED, op=_ADD, sreg_key=REGISTER),
+        *_note_protocol(),
     ]
+
+
+def _note_protocol() -> Rule:
+    return [meta(Meta.NFT_META_L4PROTO), expression("dynset", set_name=_USED, op=_ADD, sreg_key=REGISTER)]
 
 
 def _changes(old: VirtualIPs, new: VirtualIPs) -> Iterator[bytes]:
@@ -220,7 +225,22 @@ def _vip_rules(vip: str, backends: tuple[str, ...]) -> bytes:
 
 @cached(bytes_max=1 << 20)
 def _refusing_rules(vip: str) -> bytes:
-    return _TABLE.rule(_chain(vip), [expression("reject", type=_ICMPX_UNREACHABLE, icmp_code=_PORT_UNREACHABLE)])
+    """`meta l4proto udp add @used_protocols { meta l4proto } dnat to 127.0.0.1:0`, and `reject` for the rest.
+
+    `reject` would fail the client's `sendto` with EPERM. At port 0, where nobody can listen, it meets a closed port.
+    """
+    family = _family_of(vip)
+    port_register = Regs.NFT_REG_2
+    to_closed_port = [
+        meta(Meta.NFT_META_L4PROTO),
+        equal(_UDP),
+        *_note_protocol(),
+        expression("immediate", dreg=REGISTER, data=data(_packed(family.loopback))),
+        expression("immediate", dreg=port_register, data=data(bytes(2))),
+        expression("nat", type=nftables.DNAT, family=family.number, reg_addr_min=REGISTER, reg_proto_min=port_register),
+    ]
+    reject = [expression("reject", type=_ICMPX_UNREACHABLE, icmp_code=_PORT_UNREACHABLE)]
+    return _TABLE.rule(_chain(vip), to_closed_port) + _TABLE.rule(_chain(vip), reject)
 
 
 @cached(bytes_max=12 << 20)
