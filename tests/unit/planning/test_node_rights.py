@@ -66,6 +66,14 @@ def test_an_attachment_takes_no_name_of_a_service_or_task(model: ModelSwarm, ser
     assert resolve(model, "own") == list(model.views.networks.find("front").attachments["guest"].addresses)
 
 
+def test_a_shared_alias_leads_only_to_the_services_that_have_running_tasks(model: ModelSwarm) -> None:
+    networks = [{"Target": "back", "Aliases": ["app"]}]
+    model.deploy(name="blue", replicas=0, Networks=networks)
+    assert resolve(model, "app") == resolve(model, "blue") != []
+    model.deploy(name="green", Networks=networks)
+    assert resolve(model, "app") == resolve(model, "green") != []
+
+
 def test_the_attachments_of_workers_leave_addresses_for_tasks(model: ModelSwarm) -> None:
     for number in range(40):
         attach(model, number % 3, f"guest{number}")

@@ -64,6 +64,7 @@ class OverlayPlan:
             attachment for attachment in network.attachments.values() if attachment.addresses
         ]
         service_names: list[OverlayName] = []
+        idle_names: list[OverlayName] = []
         for service in services:
             self._members += service.backends
             serving = [
@@ -73,9 +74,12 @@ class OverlayPlan:
             ]
             for family, vip in enumerate(service.vips):
                 self.vips[vip] = tuple(addresses[family] for addresses in serving)
+            names = service_names if serving else idle_names
             for name in service.names:
-                service_names += _service_names(name, [service.vips] if service.vips else serving)
-                service_names += _service_names(f"tasks.{name}", serving)
+                names.extend(_service_names(name, [service.vips] if service.vips else serving))
+                names.extend(_service_names(f"tasks.{name}", serving))
+        served = {entry.name.lower() for entry in service_names}
+        service_names += [entry for entry in idle_names if entry.name.lower() not in served]
         reserved = {entry.name.lower() for entry in service_names}
         member_names = [
             OverlayName(
