@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import select
 import socket
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -23,6 +25,8 @@ from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.kernel import NetworkingOptions
+from engine.drivers.linux.network.netlink import conntrack
+from engine.drivers.linux.network.overlay import virtual_ips
 from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, IPV6, TUNNEL_PRIORITY, mesh_mac, mesh_rules
 from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, wire_address, wireguard_family
 from tests.deadlines import DEADLINE_S, PATIENCE
@@ -205,6 +209,28 @@ async def test_a_udp_flow_follows_a_virtual_address_that_is_removed_and_used_aga
             client.sendto(b"moved", (address, 53))
             server.settimeout(DEADLINE_S)
             assert server.recv(16) == b"moved"
+
+
+def test_a_change_of_a_virtual_address_does_not_read_each_udp_flow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No container can start meanwhile, and a name server or a collector of metrics has tens of thousands."""
+    commands = "link add one up type veth peer two\nlink set two up\naddress add 10.0.1.1/24 dev one\n"
+    subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+    old, new = {"10.0.1.100": ("10.0.1.2", "10.0.1.3")}, {"10.0.1.100": ("10.0.1.3",)}
+    virtual_ips.install(old)
+    namespaces.ensure_sysctls({"net.netfilter.nf_conntrack_udp_timeout": "3600"})
+    for port in range(2000, 4000):
+        with udp() as client:
+            client.bind(("", port))
+            client.sendto(b"?", ("10.0.1.100", 53))
+    read_flow = Mock(wraps=conntrack._destination)
+    monkeypatch.setattr(conntrack, "_destination", read_flow)
+    with open("/proc/thread-self/ns/net") as netns:
+        assert virtual_ips.update([VipUpdate(netns.fileno(), old, new)]) == [None]
+    can_flush = [int(number) for number in re.findall(r"\d+", os.uname().release)] >= [6, 12]
+    assert read_flow.call_count < (900 if can_flush else 1500)
+    remaining = Mock(return_value=False)
+    conntrack.forget_misdirected([53], remaining)
+    assert {call.args[2] for call in remaining.call_args_list} == {"10.0.1.3"}
 
 
 async def test_new_clients_of_a_virtual_address_begin_with_different_tasks_and_take_them_in_turn() -> None:

@@ -15,6 +15,7 @@ import functools
 import ipaddress
 import itertools
 import socket
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
@@ -28,6 +29,8 @@ _SUBSYSTEM = NFNL_SUBSYS_CTNETLINK << 8
 _QUERIES_MAX = 2
 _FLUSHES_MAX = 8
 """For more addresses or ports, one query is quicker than two flushes for each."""
+_DELETIONS_BEFORE_FLUSH = 32
+"""A flush searches the whole table, so it pays only for a destination with many flows."""
 _SEEN_REPLY = 1 << 1
 _TRANSLATED = 1 << 4 | 1 << 5
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -60,16 +63,45 @@ def forget_flows(netfilter: socket.socket, ports: Collection[int]) -> None:
                     _delete(netfilter, family, entry)
 
 
-def forget_misdirected(ports: Collection[int], is_wrong: Callable[[str, int, str], bool]) -> None:
+def forget_misdirected(
+    ports: Collection[int], is_wrong: Callable[[str, int, str], bool], suspects: Collection[str] = ()
+) -> None:
     """Delete the UDP flows to these ports for which `is_wrong` is true, in the calling thread's namespace.
 
     `is_wrong` takes the address and the port that the client sends to, and the address that its packets reach.
+    If there are `suspects`, only flows with one of these addresses are read.
     """
+    packed = [ipaddress.ip_address(address).packed for address in suspects]
+    deleted = Counter[tuple[str, int, str]]()
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
         for family in (socket.AF_INET, socket.AF_INET6):
-            for entry in _flows(family, ports):
-                if is_wrong(*_destination(entry, family)):
-                    _delete(netfilter, family, entry)
+            for entry in _flows(family, ports, packed):
+                destination = _destination(entry, family)
+                if not is_wrong(*destination):
+                    continue
+                _delete(netfilter, family, entry)
+                deleted[destination] += 1
+                if deleted[destination] == _DELETIONS_BEFORE_FLUSH and family == socket.AF_INET:
+                    _flush_destination(netfilter, *destination)
+
+
+def _flush_destination(netfilter: socket.socket, address: str, port: int, target: str) -> None:
+    """Delete the UDP flows to an IPv4 address and port that reach `target`, if the kernel can (`_flush_requests`)."""
+    request = _message(socket.AF_INET)
+    request["version"] = 1
+    service = ("CTA_TUPLE_PROTO", {"attrs": [("CTA_PROTO_NUM", socket.IPPROTO_UDP), ("CTA_PROTO_DST_PORT", port)]})
+    by_service = nfctsocket.FILTER_FLAG_CTA_PROTO_NUM | nfctsocket.FILTER_FLAG_CTA_PROTO_DST_PORT
+    flags = [
+        ("CTA_FILTER_ORIG_FLAGS", nfctsocket.FILTER_FLAG_CTA_IP_DST | by_service),
+        ("CTA_FILTER_REPLY_FLAGS", nfctsocket.FILTER_FLAG_CTA_IP_SRC),
+    ]
+    request["attrs"] = [
+        ("CTA_TUPLE_ORIG", {"attrs": [("CTA_TUPLE_IP", {"attrs": [("CTA_IP_V4_DST", address)]}), service]}),
+        ("CTA_TUPLE_REPLY", {"attrs": [("CTA_TUPLE_IP", {"attrs": [("CTA_IP_V4_SRC", target)]})]}),
+        ("CTA_FILTER", {"attrs": flags}),
+    ]
+    with contextlib.suppress(transport.NetlinkError):
+        transport.transact(netfilter, [transport.encoded(request, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_DELETE)])
 
 
 def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -> None:
@@ -169,8 +201,8 @@ def _dump(request: nlmsg, containing: Collection[bytes] = ()) -> Iterator[nlmsg]
         yield from transport.replies(netfilter, request, kind, dump=True, containing=containing)
 
 
-def _flows(family: int, ports: Collection[int]) -> Iterator[nlmsg]:
-    return (entry for entry in _dump(_udp_filter(family, ports)) if _is_udp_to(entry, ports))
+def _flows(family: int, ports: Collection[int], containing: Collection[bytes] = ()) -> Iterator[nlmsg]:
+    return (entry for entry in _dump(_udp_filter(family, ports), containing) if _is_udp_to(entry, ports))
 
 
 def _udp_filter(family: int, ports: Collection[int]) -> nlmsg:

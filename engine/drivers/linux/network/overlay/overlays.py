@@ -393,7 +393,10 @@ class LinuxOverlays:
             for port in ports
             if port.protocol == "udp"
         }
-        if targets != before:
+        lost = {target for port in before for target in before[port].difference(targets.get(port, ()))}
+        # The flows of a port that had no task, or that an earlier engine has served, may lead anywhere.
+        has_new_port = any(not before.get(port) for port in targets if targets[port] != before.get(port))
+        if lost or has_new_port:
             conntrack.forget_misdirected(
                 targets.keys() | before.keys(),
                 lambda destination, port, target: (
@@ -401,8 +404,9 @@ class LinuxOverlays:
                     and rules.family_of(destination) is family
                     and target not in targets.get(port, ())
                 ),
+                () if has_new_port else lost,
             )
-            self._udp_targets[family] = targets
+        self._udp_targets[family] = targets
 
 
 def _outer_address(peer: DataPeer, link: Tunnel | Mesh) -> str:

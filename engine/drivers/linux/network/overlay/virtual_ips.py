@@ -17,7 +17,7 @@ import os
 import secrets
 import socket
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from pyroute2.netlink import NLM_F_CREATE
@@ -104,9 +104,9 @@ def _update(cleanup: contextlib.ExitStack, old: VirtualIPs, new: VirtualIPs) -> 
         with contextlib.suppress(OSError):  # A container with NET_ADMIN may have changed the table.
             transport.batch(netfilter, list(_changes(old, new)))
             changed = (vip for vip in old.keys() | new.keys() if old.get(vip) != new.get(vip))
-            has_lost_targets = any(set(_targets(old, vip)).difference(_targets(new, vip)) for vip in changed)
-            if has_lost_targets and _has_used_udp(netfilter):
-                _move_udp_flows(old, new)
+            lost = {target for vip in changed for target in set(_targets(old, vip)).difference(_targets(new, vip))}
+            if lost and _has_used_udp(netfilter):
+                _move_udp_flows(old, new, lost)
             return
         netfilter.close()  # It may have more errors than were read.
     requests = _whole_table(new)
@@ -135,11 +135,11 @@ def _targets(vips: VirtualIPs, address: str) -> Sequence[str]:
     return vips.get(address, (address,)) or (_family_of(address).loopback,)
 
 
-def _move_udp_flows(old: VirtualIPs, new: VirtualIPs) -> None:
+def _move_udp_flows(old: VirtualIPs, new: VirtualIPs, suspects: Collection[str] = ()) -> None:
     """Delete the flows that the new rules would lead elsewhere, so that their next packet picks a target again."""
     vips = old.keys() | new.keys()
     conntrack.forget_misdirected(
-        range(1 << 16), lambda vip, _, target: vip in vips and target not in _targets(new, vip)
+        range(1 << 16), lambda vip, _, target: vip in vips and target not in _targets(new, vip), suspects
     )
 
 
