@@ -223,7 +223,7 @@ def _vip_rules(vip: str, backends: tuple[str, ...]) -> bytes:
     return new_map + _balancing_rule(vip, set_id, len(backends), first)
 
 
-@cached(bytes_max=1 << 20)
+@cached(bytes_max=4 << 20)
 def _refusing_rules(vip: str) -> bytes:
     """`meta l4proto udp add @used_protocols { meta l4proto } dnat to 127.0.0.1:0`, and `reject` for the rest.
 
