@@ -1,9 +1,10 @@
-"""Finds the services that an update has stopped and replaced, and that nobody is going to start. Pure."""
+"""Finds the services that an update has stopped or replaced, and that nobody is going to start. Pure."""
 
 from __future__ import annotations
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, HistoryState
+from engine.aggregates.values.container.compose import restarts_with, service_of
 from engine.aggregates.values.container.dependencies import Readiness
 from engine.aggregates.values.container.health import HealthStatus
 from engine.planning.container.start_order import DependencyGraph
@@ -13,16 +14,22 @@ from engine.planning.rollback.members import last_state
 from engine.planning.rollback.observations import Now, observe
 from engine.projections.views import Views
 
+_STOPS_NS = 2 * QUIET_NS
+"""How long Compose may take to stop the other dependents of a service. By default, each may need ten seconds."""
+
 
 def left_down(history: HistoryState, views: Views, now: Now) -> list[ContainerState]:
-    """Return the replacements that are not started although their client has gone.
+    """Return the replacements and their stopped dependents that are not started although their client has gone.
 
     The engine cannot see a client that only polls. It has gone if it has done nothing for twice `QUIET_NS`, so that an
     automatic rollback comes first, and has nothing to wait for.
     """
     containers = views.containers.of_scope(history.scope)
     unstarted = [state for state in containers if not state.has_been_started and is_stopped(state)]
-    if not unstarted or history.rollback or now.at - QUIET_NS < (quiet_at(history.attempted, views, now) or now.at):
+    dependents = [state for state in containers if was_stopped_for_dependency(state, history, views, now)]
+    if not (unstarted or dependents) or history.rollback:
+        return []
+    if now.at - QUIET_NS < (quiet_at(history.attempted, views, now) or now.at):
         return []
     hooks = (views.containers.get(member.hook.container_id) for member in history.current.members if member.hook)
     if not all(map(is_stopped, filter(None, hooks))) or any(
@@ -30,7 +37,25 @@ def left_down(history: HistoryState, views: Views, now: Now) -> list[ContainerSt
     ):
         return []
     graph = DependencyGraph(containers)
-    return [s for s in unstarted if has_replaced(s, history, views, now) and not _may_be_awaited(s, graph, now)]
+    replacements = [state for state in unstarted if has_replaced(state, history, views, now)]
+    return [state for state in (*replacements, *dependents) if not _may_be_awaited(state, graph, now)]
+
+
+def was_stopped_for_dependency(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:
+    """Return whether it was Compose that stopped a container, to replace a dependency with `restart: true`.
+
+    That no longer counts once a client has stopped or removed the dependency too.
+    """
+    services = {f"{history.name}/{name}" for name in restarts_with(state.config.labels)}
+    if not (services and state.manually_stopped and is_stopped(state)):
+        return False
+    present = [each for each in views.containers.of_scope(history.scope) if service_of(each.config.labels) in services]
+    if all(each.manually_stopped for each in present):
+        return False
+    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(history.scope).values())
+    earlier = (each for each in removed if each and service_of(each.config.labels) in services)
+    stopped_at = now.moment_of(state.finished_at)
+    return any(stopped_at <= now.moment_of(each.created_at) <= stopped_at + _STOPS_NS for each in (*present, *earlier))
 
 
 def has_replaced(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:

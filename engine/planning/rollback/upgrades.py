@@ -18,7 +18,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import intervention, running_jobs
 from engine.planning.rollback.essential import Services
-from engine.planning.rollback.interruptions import has_replaced
+from engine.planning.rollback.interruptions import has_replaced, was_stopped_for_dependency
 from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.observations import Now, Observation, observe, trouble_of
 from engine.planning.rollback.verdicts import deadline_of, is_remainder, outage_of
@@ -76,7 +76,8 @@ class Upgrade:
         pruned = (each for each in self._history.current.members if each.is_pruned and each.service in self._wanted)
         removed = filter(None, (last_state(member.container_id, self._views) for member in pruned))
         for state in (*self._containers, *removed):
-            if service_of(state.config.labels) in essential and state.manually_stopped:
+            is_held = service_of(state.config.labels) in essential and state.manually_stopped
+            if is_held and not was_stopped_for_dependency(state, self._history, self._views, now):
                 return f"{state.name} was stopped"
         return ""
 

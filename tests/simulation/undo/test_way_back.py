@@ -16,7 +16,7 @@ from engine.operations.undo.requests import UndoOperations
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
-from tests.simulation.undo.shop import FOLDER, VOLUME, Shop, body_of
+from tests.simulation.undo.shop import COMPOSE, FOLDER, VOLUME, Shop, body_of
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 from tests.support.stories.rollbacks import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.stories.updates import BAD, CRASHING, refusal, reports, up_without_a_snapshot
@@ -442,5 +442,31 @@ def test_a_prune_does_not_end_an_outage(tell: Any) -> None:
         assert await causes(shop, "outage", 20) == outage
         await shop.up(ComposeFile())
         assert await causes(shop, "outage", 20) == []
+
+    tell(story)
+
+
+@pytest.mark.parametrize(
+    ("restart", "pause_s", "is_by_compose"), [("true", 11, True), ("true", 30, False), ("false", 1, False)]
+)
+def test_a_service_that_compose_has_stopped_for_its_dependency_is_not_left_down(
+    tell: Any, restart: str, pause_s: int, is_by_compose: bool
+) -> None:
+    async def story(shop: Shop) -> None:
+        labels = {"ishmael.on-failed-update": "rollback", COMPOSE + "depends_on": f"cache:service_started:{restart}"}
+        shop.others = {"shop-cache-1": body_of("cache"), "shop-web-1": body_of("web", labels=labels)}
+        await shop.up(ComposeFile())
+        await shop.world.ask("POST", "/containers/shop-web-1/stop", status=204)
+        assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
+        await trio.sleep(pause_s)
+        for version in (2, 3):
+            shop.others["shop-cache-1"] = body_of("cache", version=version)
+            await shop.up(ComposeFile(), until="shop-web-1")
+            assert ("has stopped shop-web-1" in "".join(await causes(shop, "interrupted", 30))) == is_by_compose
+            await shop.skip_time(DAY_S)
+            assert (await advice(shop, 1))["Leave"] == ("" if is_by_compose else "shop-web-1 was stopped")
+        await shop.world.ask("POST", "/containers/shop-cache-1/stop", status=204)
+        assert await causes(shop, "interrupted", 30) == []
+        assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
 
     tell(story)

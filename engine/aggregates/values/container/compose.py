@@ -62,10 +62,16 @@ def replica_of(labels: Mapping[str, str] | None) -> str:
 
 
 def depends_on(labels: Mapping[str, str] | None) -> dict[str, Need]:
-    """Return the services that a container of Compose waits for, and what it needs from each.
+    """Return the services that a container of Compose waits for, and what it needs from each."""
+    return {service: _NEEDS.get(rest.partition(":")[0], Need.STARTED) for service, _, rest in _dependencies(labels)}
 
-    The label lists them as `service:condition:restart`. Only the first DEPENDS_ON_MAX are read.
-    """
+
+def restarts_with(labels: Mapping[str, str] | None) -> set[str]:
+    """Return the dependencies with `restart: true`. Compose stops the container before it replaces one of them."""
+    return {service for service, _, rest in _dependencies(labels) if rest.endswith(":true")}
+
+
+def _dependencies(labels: Mapping[str, str] | None) -> list[tuple[str, str, str]]:
+    """Return the first DEPENDS_ON_MAX entries `service:condition:restart`, each partitioned at its first colon."""
     listed = (labels or {}).get(DEPENDS_ON_LABEL, "").split(",", DEPENDS_ON_MAX)[:DEPENDS_ON_MAX]
-    entries = (entry.partition(":") for entry in listed if entry)
-    return {service: _NEEDS.get(rest.partition(":")[0], Need.STARTED) for service, _, rest in entries}
+    return [entry.partition(":") for entry in listed if entry]

@@ -103,7 +103,8 @@ def _outages(history: HistoryState, views: Views, now: Now) -> Iterator[Conditio
 def _interrupted(history: HistoryState, views: Views, now: Now) -> Iterator[Condition]:
     if states := left_down(history, views, now):
         names = listed([state.name for state in states])
-        cause = f"{reports.what_runs(history, views)}. An update has replaced {names}, and has ended without a start"
+        verb = "stopped" if any(state.has_been_started for state in states) else "replaced"
+        cause = f"{reports.what_runs(history, views)}. An update has {verb} {names}, and has ended without a start"
         remedy = f"Repeat the update, or go back with `docker rollback {history.name}`."
         yield Condition(kind="interrupted", subject=history.name, cause=cause, remedy=remedy)
 
