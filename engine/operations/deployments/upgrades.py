@@ -83,6 +83,8 @@ class UpgradeOperations:
             return advice._replace(refusal="a rollback is in progress")
         if reason := upgrade.reason_to_leave(self._history.now()):
             return advice._replace(leave=reason)
+        if paused := upgrade.paused_container():
+            return advice._replace(refusal=f"{paused} is paused, so `docker compose up` would fail; unpause it")
         if not retry and (repeated := upgrade.repeated_services()):
             problem = f"{', '.join(repeated)} would get the version that was rolled back"
             return advice._replace(refusal=f"{problem}; `docker upgrade --retry` tries it again")

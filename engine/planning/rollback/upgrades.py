@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, HistoryState, Member, Verdict, Version
 from engine.aggregates.values.container.compose import service_of
@@ -79,6 +80,16 @@ class Upgrade:
             is_held = service_of(state.config.labels) in essential and state.manually_stopped
             if is_held and not was_stopped_for_dependency(state, self._history, self._views, now):
                 return f"{state.name} was stopped"
+        return ""
+
+    def paused_container(self) -> str:
+        """Return the name of a container that a client has paused and that `compose up` would try to start, or ""."""
+        unchanged = self._wanted.keys() - self.changed
+        by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
+        for state in self._containers:
+            is_paused = state.status is Status.PAUSED and state.container_id not in by_snapshots
+            if is_paused and service_of(state.config.labels) in unchanged:
+                return state.name
         return ""
 
     def repeated_services(self) -> list[str]:

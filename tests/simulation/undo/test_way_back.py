@@ -470,3 +470,20 @@ def test_a_service_that_compose_has_stopped_for_its_dependency_is_not_left_down(
         assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
 
     tell(story)
+
+
+def test_an_update_is_refused_while_a_person_keeps_an_unchanged_service_paused(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.world.ask("POST", "/containers/shop-db-1/pause", status=204)
+        assert "shop-db-1 is paused" in await reason_to_skip(shop, 2)
+        assert await reason_to_skip(shop, 2, db="1") == ""
+        await shop.world.ask("POST", "/containers/shop-db-1/unpause", status=204)
+        go_on = shop.world.hold("copy changes")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(backup, shop)
+            await trio.sleep(5)
+            assert shop.world.state("shop-db-1").status is Status.PAUSED
+            assert await reason_to_skip(shop, 1) == ""
+            go_on.set()
+
+    tell(story)
