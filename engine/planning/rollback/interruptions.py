@@ -41,6 +41,18 @@ def left_down(history: HistoryState, views: Views, now: Now) -> list[ContainerSt
     return [state for state in (*replacements, *dependents) if not _may_be_awaited(state, graph, now)]
 
 
+def is_interrupted(history: HistoryState, views: Views, now: Now) -> bool:
+    """Return whether an update has left a replacement unstarted, and no client has stopped anything since."""
+    containers = views.containers.of_scope(history.scope)
+    unstarted = [state for state in containers if not state.has_been_started]
+    if not any(has_replaced(state, history, views, now) for state in unstarted):
+        return False
+    ended_at = max(now.moment_of(state.created_at) for state in unstarted) + _STOPS_NS
+    replaced = {state.roles[0] for state in unstarted}
+    stopped = (state for state in containers if state.manually_stopped and state.roles[0] not in replaced)
+    return all(now.moment_of(state.finished_at) <= ended_at for state in stopped)
+
+
 def was_stopped_for_dependency(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:
     """Return whether it was Compose that stopped a container, to replace a dependency with `restart: true`.
 

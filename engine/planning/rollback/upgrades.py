@@ -19,7 +19,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import intervention, running_jobs
 from engine.planning.rollback.essential import Services
-from engine.planning.rollback.interruptions import has_replaced, was_stopped_for_dependency
+from engine.planning.rollback.interruptions import is_interrupted, was_stopped_for_dependency
 from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.observations import Now, Observation, observe, trouble_of
 from engine.planning.rollback.verdicts import deadline_of, is_remainder, outage_of
@@ -66,8 +66,7 @@ class Upgrade:
 
     def reason_to_leave(self, now: Now) -> str:
         """Return how a person has shown that the project is not to run, or ""."""
-        unstarted = (state for state in self._containers if not state.has_been_started)
-        if any(has_replaced(state, self._history, self._views, now) for state in unstarted):
+        if is_interrupted(self._history, self._views, now):
             return ""  # It was an interrupted update that has stopped containers.
         if not any(_is_meant_to_run(state, now) for state in self._containers):
             return f"{self._history.name} is down"

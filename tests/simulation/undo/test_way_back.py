@@ -487,3 +487,14 @@ def test_an_update_is_refused_while_a_person_keeps_an_unchanged_service_paused(t
             go_on.set()
 
     tell(story)
+
+
+def test_a_stop_after_an_interrupted_update_keeps_the_project_stopped(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD, until="shop-app-1")
+        await shop.skip_time(DAY_S // 2)
+        assert (await advice(shop, 2))["Leave"] == ""
+        await shop.world.ask("POST", "/containers/shop-db-1/stop", status=204)
+        assert (await advice(shop, 2))["Leave"] == "shop is down"
+
+    tell(story)
