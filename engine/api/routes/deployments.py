@@ -24,6 +24,7 @@ from engine.planning.rollback.upgrades import WantedService
 
 class _CheckBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     services: dict[str, WantedService] = {}
+    inactive: tuple[str, ...] = ()
     retry: bool = False
 
 
@@ -79,7 +80,7 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
     @routes.post("/deployments/<name>/check")
     async def check(name: str) -> Response:
         body = await decode_body(request, _CheckBody)
-        advice = await upgrades.check(name, body.services, cause_of(request), retry=body.retry)
+        advice = await upgrades.check(name, body.services, cause_of(request), retry=body.retry, inactive=body.inactive)
         return json_response(
             {
                 "Deployment": advice.deployment,

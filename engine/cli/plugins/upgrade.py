@@ -56,6 +56,14 @@ class _Compose:
         """Return the project as Compose understands it."""
         return json.loads(self._output([*self._options, "config", "--format", "json"]))
 
+    def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
+        """Return the services of inactive profiles. An error in one of them must not fail the update."""
+        if not (active := model.get("services")):
+            return []  # `up` will say that no service is selected.
+        words = [*self._options, "--profile", "*", "config", "--no-consistency", "--services"]
+        done = subprocess.run([*self._program, *words], input="", capture_output=True, text=True, check=False)
+        return [name for name in done.stdout.split() if name not in active]
+
     def hashes(self, name: str) -> dict[str, str]:
         """Return the hash of each service. It takes two steps, because `--hash` alone does not read an `env_file`."""
         resolved = self._output([*self._options, "config"])
@@ -92,13 +100,14 @@ def _run(client: Client, arguments: Namespace) -> None:
 def _upgrade(client: Client, compose: _Compose, model: Mapping[str, Any], arguments: Namespace) -> str:
     """Update the project, or return why it is left alone. Raises CommandError unless the result is good."""
     name = model["name"]
-    if reason := _check(client, name, {})["Leave"]:
+    inactive = compose.inactive_services(model)
+    if reason := _check(client, name, {}, inactive)["Leave"]:
         return str(reason)
     _say(f"Pulling the images of {name}.")
     quiet = () if sys.stderr.isatty() else ("--quiet",)
     if code := compose.run("pull", "--ignore-buildable", *quiet, *_services_to_pull(model)):
         raise CommandError(f"{name} runs as before. {_failure('pull', code)}")
-    advice = _check(client, name, _services(model, compose.hashes(name)), retry=arguments.retry)
+    advice = _check(client, name, _services(model, compose.hashes(name)), inactive, retry=arguments.retry)
     if advice["Leave"]:
         return str(advice["Leave"])
     _say(f"Updating {', '.join(advice['Changed'])}." if advice["Changed"] else "No new version was found.")
@@ -148,8 +157,10 @@ def _services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, 
     }
 
 
-def _check(client: Client, name: str, services: Mapping[str, object], *, retry: bool = False) -> Any:
-    advice = client.post_json(_path(name, "check"), {"Services": services, "Retry": retry})
+def _check(
+    client: Client, name: str, services: Mapping[str, object], inactive: Sequence[str], *, retry: bool = False
+) -> Any:
+    advice = client.post_json(_path(name, "check"), {"Services": services, "Inactive": inactive, "Retry": retry})
     if advice["Refusal"]:
         raise CommandError(f"{name} runs as before. It was not updated: {advice['Refusal']}.")
     return advice

@@ -60,7 +60,9 @@ class UpgradeOperations:
         """The time of this engine's start, in ns, by which a client notices that it was interrupted."""
         return self._history.timeline.origin
 
-    async def check(self, name: str, wanted: Mapping[str, WantedService], cause: Cause, *, retry: bool) -> Advice:
+    async def check(
+        self, name: str, wanted: Mapping[str, WantedService], cause: Cause, *, retry: bool, inactive: Collection[str]
+    ) -> Advice:
         """Find out whether a project may get these services.
 
         Args:
@@ -68,6 +70,7 @@ class UpgradeOperations:
             wanted: The services of its Compose file. Without any, this only tells whether the project is down.
             cause: The request.
             retry: Allow an update that a rollback has taken back.
+            inactive: The services of its inactive profiles.
         """
         views = self._store.views
         scope = f"project/{name}"
@@ -81,7 +84,7 @@ class UpgradeOperations:
         advice = Advice(history.current.number, changed)
         if history.rollback:
             return advice._replace(refusal="a rollback is in progress")
-        if reason := upgrade.reason_to_leave(self._history.now()):
+        if reason := upgrade.reason_to_leave(self._history.now(), inactive):
             return advice._replace(leave=reason)
         if paused := upgrade.paused_container():
             return advice._replace(refusal=f"{paused} is paused, so `docker compose up` would fail; unpause it")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -64,12 +64,18 @@ class Upgrade:
         labelled.update(each.service for each in history.current.members if each.is_labelled)  # An image can have it.
         self._services = Services(needs, labelled & self._wanted.keys())
 
-    def reason_to_leave(self, now: Now) -> str:
-        """Return how a person has shown that the project is not to run, or ""."""
+    def reason_to_leave(self, now: Now, inactive: Collection[str]) -> str:
+        """Return how a person has shown that the project is not to run, or "".
+
+        `inactive` are the services of inactive profiles, which `compose stop` and `compose down` leave as they are.
+        """
         if is_interrupted(self._history, self._views, now):
             return ""  # It was an interrupted update that has stopped containers.
-        if not any(_is_meant_to_run(state, now) for state in self._containers):
+        up = {service_of(state.config.labels) for state in self._containers if _is_meant_to_run(state, now)}
+        if not up:
             return f"{self._history.name} is down"
+        if up <= {f"{self._history.name}/{name}" for name in inactive}:
+            return f"{self._history.name} is down, apart from inactive profiles"
         # The verdict also waits for a labelled service that `up` leaves alone, such as one of an inactive profile.
         labelled = {each.service for each in self._history.current.members if each.is_labelled}
         essential = self._services.essential(self.changed) | labelled

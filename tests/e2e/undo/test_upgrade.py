@@ -432,3 +432,12 @@ def test_an_image_that_another_service_builds_is_not_pulled(deploy: Deploy) -> N
     site.app |= {"image": built, "build": "."}
     site.services["worker"] = service(image=built, pull_policy="missing")
     assert "Updating app, worker" in site.upgrade(0)
+
+
+def test_a_service_of_an_inactive_profile_does_not_bring_back_a_project_that_is_down(deploy: Deploy) -> None:
+    site = deploy({"app": service(network_mode="none"), "admin": service(profiles=["tools"], network_mode="none")})
+    site.compose("up", "-d", "admin")
+    for command in ("stop", "down"):
+        site.compose("-f", str(site.folder / "compose.yaml"), command)
+        assert "Nothing was done, because shop is down, apart from inactive profiles" in site.upgrade(0)
+        assert site.engine.cli("ps", "--format={{.Names}}").stdout.split() == ["shop-admin-1"]
