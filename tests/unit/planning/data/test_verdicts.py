@@ -101,7 +101,7 @@ def test_a_deployment_that_is_replaced_soon_after_trouble_stays_failed(views: Vi
         ("app has crashed", restarted(700), 1000, ""),
         ("app has crashed", STOPPED | {"manually_stopped": True}, 700, ""),
         ("", STOPPED, 299, ""),
-        ("", STOPPED, 300, "app is down, and nothing will start it"),
+        ("", STOPPED, 300, "app has been down with nothing to start it"),
         ("", COMPLETED, 1, "app has exited with code 0, but its label is for services that stay up"),
         ("", UP | record(completed_at=1), 299, ""),
     ],
