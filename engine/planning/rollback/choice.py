@@ -14,6 +14,7 @@ from engine.aggregates.values.volume.folders import Volume
 from engine.lib.errors import Reason, Rejected
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.essential import Services
+from engine.planning.rollback.interruptions import was_stopped_for_dependency
 from engine.planning.rollback.members import last_state, member_of, revised
 from engine.planning.rollback.observations import Now
 from engine.planning.rollback.steps import must_run
@@ -88,7 +89,7 @@ def as_it_ended(target: Deployment, present: Sequence[ContainerState], views: Vi
         state = states[member.container_id]
         successor = replaced.get(member.role)
         is_updated = successor is not None and (successor.run > 0 or state.manually_stopped)
-        if member.is_labelled or member.failure or is_updated:
+        if member.is_labelled or member.failure or is_updated or was_stopped_for_dependency(state, views, now):
             return False
         return is_stopped(state) and now.moment_of(state.finished_at) + now.observation_ns < ran_until
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, HistoryState
-from engine.aggregates.values.container.compose import restarts_with, service_of
+from engine.aggregates.deployment import Activity, HistoryState, Verdict
+from engine.aggregates.values.container.compose import project_of, restarts_with, service_of
 from engine.aggregates.values.container.dependencies import Readiness
 from engine.aggregates.values.container.health import HealthStatus
+from engine.lib.clock import SECOND_NS
 from engine.planning.container.start_order import DependencyGraph
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.automatic import QUIET_NS, quiet_at
@@ -26,7 +27,8 @@ def left_down(history: HistoryState, views: Views, now: Now) -> list[ContainerSt
     """
     containers = views.containers.of_scope(history.scope)
     unstarted = [state for state in containers if not state.has_been_started and is_stopped(state)]
-    dependents = [state for state in containers if was_stopped_for_dependency(state, history, views, now)]
+    is_good = history.current.verdict is Verdict.GOOD
+    dependents = [] if is_good else [state for state in containers if was_stopped_for_dependency(state, views, now)]
     if not (unstarted or dependents) or history.rollback:
         return []
     if now.at - QUIET_NS < (quiet_at(history.attempted, views, now) or now.at):
@@ -53,21 +55,29 @@ def is_interrupted(history: HistoryState, views: Views, now: Now) -> bool:
     return all(now.moment_of(state.finished_at) <= ended_at for state in stopped)
 
 
-def was_stopped_for_dependency(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:
+def was_stopped_for_dependency(state: ContainerState, views: Views, now: Now) -> bool:
     """Return whether it was Compose that stopped a container, to replace a dependency with `restart: true`.
 
-    That no longer counts once a client has stopped or removed the dependency too.
+    Compose stops all such dependents, creates the new container, and only then stops the old one. This no longer counts
+    once a client has stopped or removed the dependency too.
     """
-    services = {f"{history.name}/{name}" for name in restarts_with(state.config.labels)}
-    if not (services and state.manually_stopped and is_stopped(state)):
+    names = restarts_with(state.config.labels)
+    if not (names and state.manually_stopped and is_stopped(state)):
         return False
-    present = [each for each in views.containers.of_scope(history.scope) if service_of(each.config.labels) in services]
-    if all(each.manually_stopped for each in present):
+    services = {f"{project_of(state.config.labels)}/{name}" for name in names}
+    containers = views.containers.of_scope(state.scope)
+    dependencies = [each for each in containers if service_of(each.config.labels) in services]
+    if all(each.manually_stopped for each in dependencies):
         return False
-    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(history.scope).values())
-    earlier = (each for each in removed if each and service_of(each.config.labels) in services)
-    stopped_at = now.moment_of(state.finished_at)
-    return any(stopped_at <= now.moment_of(each.created_at) <= stopped_at + _STOPS_NS for each in (*present, *earlier))
+    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(state.scope).values())
+    dependencies += (each for each in removed if each and service_of(each.config.labels) in services)
+
+    siblings = (each for each in containers if each is not state and names & restarts_with(each.config.labels))
+    grace_s = max([0, *(each.config.stop_timeout or 0 for each in siblings)])
+    first = now.moment_of(state.finished_at)
+    stops = (now.moment_of(each.finished_at) for each in dependencies if each.manually_stopped)
+    last = min([first + _STOPS_NS + grace_s * SECOND_NS, *(at for at in stops if at >= first)])
+    return any(first <= now.moment_of(each.created_at) <= last for each in dependencies)
 
 
 def has_replaced(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:

@@ -83,7 +83,7 @@ class Upgrade:
         removed = filter(None, (last_state(member.container_id, self._views) for member in pruned))
         for state in (*self._containers, *removed):
             is_held = service_of(state.config.labels) in essential and state.manually_stopped
-            if is_held and not was_stopped_for_dependency(state, self._history, self._views, now):
+            if is_held and not was_stopped_for_dependency(state, self._views, now):
                 return f"{state.name} was stopped"
         return ""
 

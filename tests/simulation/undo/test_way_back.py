@@ -456,6 +456,7 @@ def test_a_service_that_compose_has_stopped_for_its_dependency_is_not_left_down(
         labels = {"ishmael.on-failed-update": "rollback", COMPOSE + "depends_on": f"cache:service_started:{restart}"}
         shop.others = {"shop-cache-1": body_of("cache"), "shop-web-1": body_of("web", labels=labels)}
         await shop.up(ComposeFile())
+        await trio.sleep(70)
         await shop.world.ask("POST", "/containers/shop-web-1/stop", status=204)
         assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
         await trio.sleep(pause_s)
@@ -496,5 +497,38 @@ def test_a_stop_after_an_interrupted_update_keeps_the_project_stopped(tell: Any)
         assert (await advice(shop, 2))["Leave"] == ""
         await shop.world.ask("POST", "/containers/shop-db-1/stop", status=204)
         assert (await advice(shop, 2))["Leave"] == "shop is down"
+
+    tell(story)
+
+
+def test_a_project_that_is_stopped_to_update_only_a_dependency_is_left_alone(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        labels = {"ishmael.on-failed-update": "rollback", COMPOSE + "depends_on": "cache:service_started:true"}
+        shop.others = {"shop-cache-1": body_of("cache"), "shop-web-1": body_of("web", labels=labels)}
+        await shop.up(ComposeFile())
+        for name in ("shop-web-1", "shop-cache-1"):
+            await shop.world.ask("POST", f"/containers/{name}/stop", status=204)
+            await trio.sleep(1)
+        shop.others["shop-cache-1"] = body_of("cache", version=2)
+        await shop.up(ComposeFile(), until="shop-web-1")
+        assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
+
+    tell(story)
+
+
+def test_a_rollback_starts_a_dependent_that_has_waited_for_the_slow_stop_of_another(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        labels = {COMPOSE + "depends_on": "cache:service_started:true"}
+        shop.others = {"shop-cache-1": body_of("cache"), "shop-web-1": body_of("web", labels=labels)}
+        shop.others["shop-queue-1"] = body_of("queue", labels=labels) | {"StopTimeout": 90}
+        await shop.up(ComposeFile())
+        await trio.sleep(70)
+        await shop.world.ask("POST", "/containers/shop-web-1/stop", status=204)
+        await trio.sleep(90)
+        await shop.world.ask("POST", "/containers/shop-queue-1/stop", status=204)
+        shop.others["shop-cache-1"] = body_of("cache", version=2)
+        await shop.up(ComposeFile(), until="shop-web-1")
+        await roll_back(shop, "to=2")
+        assert shop.world.state("shop-web-1").alive
 
     tell(story)
