@@ -143,17 +143,22 @@ def _services_to_pull(model: Mapping[str, Any]) -> list[str]:
 
 def _services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, object]:
     """Return what the engine needs to know of the services that get containers."""
+    providers = {name for name, service in model.get("services", {}).items() if "provider" in service}
+
+    def gets_settings_at_up(service: Mapping[str, Any]) -> bool:
+        """Compose's command `config` does not hash those."""
+        return bool(service.get("use_api_socket") or providers.intersection(service.get("depends_on", ())))
+
     return {
         name: {
-            # For `use_api_socket`, Compose adds settings at `up`, which its command `config` does not hash.
-            "Hash": "" if service.get("use_api_socket") else hashes.get(name, ""),
+            "Hash": "" if gets_settings_at_up(service) else hashes.get(name, ""),
             "Image": service.get("image", ""),
             "MountedImages": [mount["source"] for mount in service.get("volumes", ()) if mount.get("type") == "image"],
             "DependsOn": list(service.get("depends_on", ())),
             "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
         }
         for name, service in model.get("services", {}).items()
-        if service.get("scale", service.get("deploy", {}).get("replicas")) != 0
+        if name not in providers and service.get("scale", service.get("deploy", {}).get("replicas")) != 0
     }
 
 

@@ -441,3 +441,15 @@ def test_a_service_of_an_inactive_profile_does_not_bring_back_a_project_that_is_
         site.compose("-f", str(site.folder / "compose.yaml"), command)
         assert "Nothing was done, because shop is down, apart from inactive profiles" in site.upgrade(0)
         assert site.engine.cli("ps", "--format={{.Names}}").stdout.split() == ["shop-admin-1"]
+
+
+def test_a_provider_does_not_hide_that_a_version_was_rolled_back(deploy: Deploy, tmp_path: Path) -> None:
+    provider = tmp_path / "provider"
+    provider.write_text("""#!/bin/sh\necho '{"type": "setenv", "message": "URL=example.com"}'\n""")
+    provider.chmod(0o755)
+    app = service(depends_on=["cloud"])
+    site = deploy({"app": app, "cloud": {"provider": {"type": str(provider)}}})
+    site.engine.request("POST", "/images/load", image_of(busybox_layer(), Env=["A=2"]).docker_archive("busybox:latest"))
+    site.upgrade(0)
+    site.engine.cli("rollback", "shop")
+    assert "app would get the version that was rolled back" in site.upgrade(1)
