@@ -107,6 +107,10 @@ def _upgrade(client: Client, compose: _Compose, model: Mapping[str, Any], argume
     quiet = () if sys.stderr.isatty() else ("--quiet",)
     if code := compose.run("pull", "--ignore-buildable", *quiet, *_services_to_pull(model)):
         raise CommandError(f"{name} runs as before. {_failure('pull', code)}")
+    # `up` builds these in any case, but too late for the check of their images.
+    built = [key for key, service in model.get("services", {}).items() if service.get("pull_policy") == "build"]
+    if built and (code := compose.run("build", *built)):
+        raise CommandError(f"{name} runs as before. {_failure('build', code)}")
     advice = _check(client, name, _services(model, compose.hashes(name)), inactive, retry=arguments.retry)
     if advice["Leave"]:
         return str(advice["Leave"])

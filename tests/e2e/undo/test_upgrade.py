@@ -453,3 +453,15 @@ def test_a_provider_does_not_hide_that_a_version_was_rolled_back(deploy: Deploy,
     site.upgrade(0)
     site.engine.cli("rollback", "shop")
     assert "app would get the version that was rolled back" in site.upgrade(1)
+
+
+def test_a_service_that_is_built_at_each_up_is_compared_by_its_present_sources(deploy: Deploy) -> None:
+    site = deploy({"app": service()})
+    site.app |= {"image": "built", "build": "www", "pull_policy": "build"}
+    (site.folder / "www/Dockerfile").write_text("FROM busybox\nENV VERSION=2\n")
+    site.upgrade(0)
+    site.engine.cli("rollback", "shop")
+    assert "app would get the version that was rolled back" in site.upgrade(1)
+    (site.folder / "www/Dockerfile").write_text("FROM busybox\nENV VERSION=3\n")
+    site.upgrade(0)
+    assert "VERSION=3" in site.inspect()["Config"]["Env"]
