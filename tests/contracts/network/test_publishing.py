@@ -302,6 +302,26 @@ async def test_a_relay_resets_a_connection_that_it_has_to_cut(world: World, monk
                     await client.receive_some()
 
 
+@pytest.mark.parametrize("is_upload", [False, True], ids=["download", "upload"])
+async def test_a_relay_passes_on_a_reset_after_the_data_before_it(world: World, is_upload: bool) -> None:
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))
+    with trio.socket.from_stdlib_socket(server) as listener, trio.fail_after(DEADLINE_S):
+        async with (
+            await trio.open_tcp_stream("::1", 8080) as client,
+            trio.SocketStream((await listener.accept())[0]) as accepted,
+        ):
+            sender, receiver = (client, accepted) if is_upload else (accepted, client)
+            await receiver.send_all(b"ready")
+            assert await sender.receive_some() == b"ready"
+            await sender.send_all(b"first half")
+            sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            await sender.aclose()
+            assert await receiver.receive_some() == b"first half"
+            with pytest.raises(trio.BrokenResourceError):
+                await receiver.receive_some()
+
+
 async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: World) -> None:
     container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
     server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))

@@ -31,6 +31,7 @@ _CONNECTIONS_MAX = 8192
 """The limit for TCP, and again for UDP. A connection costs the engine about 15 KiB."""
 _DRAIN_S = 10
 _IPV6_SUBNET_BYTES = 8
+_ORDERLY_CLOSE = struct.pack("ii", 0, 0)
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _UDP_IDLE_S = 90
 """How long an idle UDP flow is kept: moby's UDPConnTrackTimeout."""
@@ -121,8 +122,10 @@ async def _join_streams(client: trio.SocketStream, connect: Connect, slot: Slot)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_copy, outer, inner, slot)
                 nursery.start_soon(_copy, inner, outer, slot)
-        except* OSError:
-            pass  # One side has reset its connection, which ends both directions.
+        except* OSError:  # One side has reset its connection, which ends both directions.
+            with trio.move_on_after(_DRAIN_S):
+                await _flush(outer)
+                await _flush(inner)
 
 
 def _detached(stream: trio.SocketStream) -> socket.socket:
@@ -133,20 +136,25 @@ def _detached(stream: trio.SocketStream) -> socket.socket:
 
 
 async def _copy(source: socket.socket, sink: socket.socket, slot: Slot) -> None:
-    try:
-        while True:
-            await trio.lowlevel.wait_readable(source)
-            moved_bytes = _move(source, sink)
-            if moved_bytes == 0:
-                break
-            if moved_bytes is None:
-                await trio.lowlevel.wait_writable(sink)
-            slot.used()
-    except trio.Cancelled:
-        # An orderly close would let the receiver take a part of the stream for all of it.
-        sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-        raise
+    # Until the source has ended, an orderly close would let the receiver take a part of the stream for all of it.
+    # The option is set beforehand, so that it also applies if the engine is killed.
+    sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+    while True:
+        await trio.lowlevel.wait_readable(source)
+        moved_bytes = _move(source, sink)
+        if moved_bytes == 0:
+            break
+        if moved_bytes is None:
+            await trio.lowlevel.wait_writable(sink)
+        slot.used()
+    sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
     sink.shutdown(socket.SHUT_WR)
+
+
+async def _flush(sock: socket.socket) -> None:
+    """Wait until a socket has sent what it has accepted, which a reset would discard."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1)
+    await trio.lowlevel.wait_writable(sock)
 
 
 def _move(source: socket.socket, sink: socket.socket) -> int | None:
