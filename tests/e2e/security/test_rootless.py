@@ -310,6 +310,19 @@ def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -
     assert "usermod --add-subgids" in done.stderr
 
 
+def test_ranges_of_ids_may_overlap_and_include_the_user(own: RootlessEngine) -> None:
+    """`usermod --add-subuids` keeps the old line beside a wider one. Recipes for userns-remap add the user's own id."""
+    file = own.root / "etc/subuid"
+    before = file.read_text()
+    file.write_text(f"{before}carol:{FIRST_SUBORDINATE}:200000\n{USER}:{FIRST_SUBORDINATE + 5}:10\ncarol:{USER}:1\n")
+    enter = "from engine.drivers.linux.host.rootless import enter; enter('/nonexistent')"
+    try:
+        done = own.run(own.python, "-c", f"{enter}; print(open('/proc/self/uid_map').read())")
+    finally:
+        file.write_text(before)
+    assert list(map(int, done.stdout.split())) == [0, USER, 1, 1, FIRST_SUBORDINATE, 200000], done.stderr
+
+
 def test_a_user_beyond_the_range_is_refused_with_the_remedy(own: RootlessEngine) -> None:
     assert "ishmaeld teardown --rootless" in own.cli("run", "--rm", "-u100000", "busybox", "true", check=False).stderr
 

@@ -142,7 +142,7 @@ def _user(uid: int) -> pwd.struct_passwd:
 def _mapping(kind: str, own_id: int) -> str:
     """Return the `uid` or `gid` map in which the user is root, and the subordinate ids follow."""
     user = _user(os.geteuid())
-    ranges = subordinate(Path(f"/etc/sub{kind}"), user.pw_name, str(user.pw_uid))
+    ranges = _without(own_id, subordinate(Path(f"/etc/sub{kind}"), user.pw_name, str(user.pw_uid)))
     if sum(size for _, size in ranges) < SUBORDINATE_SIZE:
         raise ConfigError(
             f"/etc/sub{kind} must give {user.pw_name} at least {SUBORDINATE_SIZE} ids: add an unused range with "
@@ -151,6 +151,17 @@ def _mapping(kind: str, own_id: int) -> str:
     if not shutil.which(f"new{kind}map"):
         raise ConfigError(f"new{kind}map is missing: install the package uidmap or shadow-utils")
     return table(joined([(own_id, 1), *ranges]))
+
+
+def _without(own_id: int, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Remove the id that is mapped to root from ranges of (start, size)."""
+    parts = []
+    for start, size in ranges:
+        if start <= own_id < start + size:
+            parts += [(start, own_id - start), (own_id + 1, start + size - own_id - 1)]
+        else:
+            parts.append((start, size))
+    return [(start, size) for start, size in parts if size]
 
 
 def _create(uids: str, gids: str) -> None:

@@ -91,12 +91,22 @@ def map_of_this_process() -> IdMap:
 
 
 def subordinate(path: Path, name: str, number: str) -> list[tuple[int, int]]:
-    """Return (start, size) of each line of subuid(5) with this user, by name or number, lowest first."""
+    """Return (start, size) of each range of subuid(5) with this user, by name or number, lowest first.
+
+    Lines that overlap are merged, because the kernel maps an id only once.
+    """
     try:
         text = path.read_text()
     except FileNotFoundError:
         return []
-    return sorted((start, size) for user, start, size in subordinate_ids(text) if user in (name, number))
+    lines = sorted((start, size) for user, start, size in subordinate_ids(text) if user in (name, number))
+    merged: list[range] = []
+    for start, size in lines:
+        if merged and start in merged[-1]:
+            merged[-1] = range(merged[-1].start, max(merged[-1].stop, start + size))
+        else:
+            merged.append(range(start, start + size))
+    return [(ids.start, ids.stop - ids.start) for ids in merged]
 
 
 def _ensure_default_user(etc: Path) -> None:
