@@ -94,7 +94,7 @@ def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     is_named_by_socket = ("host" in arguments or os.environ.get("DOCKER_HOST")) and "data-root" not in arguments
     if is_named_by_socket or (not config.userns_remap and _is_engine_running(config)):
         return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
-    reexec_if_rootless(config)
+    reexec_if_rootless(config, read_only=not repair)
     # Imported late: asking a running engine needs neither, and a rootless command would import them twice.
     import trio
 

@@ -83,7 +83,7 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
         return erase_keys.run(arguments)
     try:
         config = options.load(arguments)
-        reexec_if_rootless(config)
+        reexec_if_rootless(config, read_only=arguments.command == "dry-run")
         from engine.cli import maintenance
 
         if arguments.command == "dry-run":

@@ -5,8 +5,10 @@ from __future__ import annotations
 from engine.config.daemon import DaemonConfig
 
 
-def reexec_if_rootless(config: DaemonConfig) -> None:
+def reexec_if_rootless(config: DaemonConfig, *, read_only: bool = False) -> None:
     """With `rootless`, execute this command again in the engine's user namespace.
+
+    A command that is `read_only` leaves the containers of a dead supervisor running.
 
     Raises:
         ConfigError: The namespace cannot be entered.
@@ -14,4 +16,4 @@ def reexec_if_rootless(config: DaemonConfig) -> None:
     if config.rootless:
         from engine.drivers.linux.host.rootless import enter
 
-        enter(config.exec_root)
+        enter(config.exec_root, read_only=read_only)

@@ -197,6 +197,21 @@ def test_no_container_outlives_its_supervisor(own: RootlessEngine, engine_too: b
 
 
 @pytest.mark.slow
+def test_commands_that_only_report_leave_the_containers_of_a_dead_supervisor(own: RootlessEngine) -> None:
+    own.cli("start", "web")
+    command_line = Path(f"/proc/{own.json('/containers/web/json')['State']['Pid']}/cmdline")
+    own.stop_with_supervisor()
+    try:
+        assert "reads all" in own.run(own.python, "-m", "engine", "dry-run", "--rootless").stdout
+        report = own.run(own.python, "-m", "engine", "doctor", "--rootless").stdout
+        assert "the engine is not running" in report
+        assert b"httpd" in command_line.read_bytes()
+    finally:
+        own.start()
+        own.cli("start", "web")
+
+
+@pytest.mark.slow
 def test_a_folder_is_restored_with_the_owners_of_its_files(own: RootlessEngine) -> None:
     options = ("-v", f"{own.home}/config:/config", "busybox", "sh", "-c")
     own.cli("run", "--name", "wiki", *options, "echo old > /config/page; chown 33 /config/page; sleep 1.1")

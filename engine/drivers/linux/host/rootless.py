@@ -31,10 +31,11 @@ _SCOPE_VARIABLE = "ISHMAEL_ROOTLESS_SCOPE"
 _CONNECT_S = 10.0
 
 
-def enter(exec_root: str) -> None:
+def enter(exec_root: str, *, read_only: bool = False) -> None:
     """Run this command again inside the namespaces, or return if it is there.
 
-    The process must have one thread. The containers of a supervisor that has died are killed.
+    The process must have one thread. The containers of a supervisor that has died are killed, unless the command
+    is `read_only`. Such a command must not start a supervisor, which could not kill them later.
 
     Raises:
         ConfigError: The user or the host is not set up for a rootless engine.
@@ -55,7 +56,11 @@ def enter(exec_root: str) -> None:
     _move_to_user_manager(command)
     try:
         if not _join_supervisor(exec_root):
-            _kill_orphans(exec_root)
+            orphans = _claims_of_orphans(exec_root)
+            if not read_only:
+                # Recovery would kill them, but a new user namespace has no rights over the processes of an earlier one.
+                for claim in orphans:
+                    container_cgroups.kill_first_process(str(claim))
             _create(_mapping("uid", uid), _mapping("gid", gid))
         kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
     except OSError as error:
@@ -109,16 +114,15 @@ def _join_supervisor(exec_root: str) -> bool:
     return True
 
 
-def _kill_orphans(exec_root: str) -> None:
-    """Recovery would kill them, but a new user namespace has no rights over the processes of an earlier one."""
+def _claims_of_orphans(exec_root: str) -> list[Path]:
+    """Return the claims that a supervisor has left. Raises ConfigError if it still runs."""
     claims = list(Path(exec_root, "groups").glob("*"))
     if claims and _is_supervisor_running(exec_root):
         raise ConfigError(
             f"containers run under a supervisor that cannot be reached at {exec_root}/supervisor.sock: end their "
             "processes and the supervisor, and try again"
         )
-    for claim in claims:
-        container_cgroups.kill_first_process(str(claim))
+    return claims
 
 
 def _is_supervisor_running(exec_root: str) -> bool:
