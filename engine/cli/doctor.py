@@ -24,6 +24,7 @@ from engine.aggregates.values.drift import Outcome
 from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
+from engine.config.rootless import systemd_command
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.printable import printable, printable_json
 
@@ -76,15 +77,19 @@ class _Error(msgspec.Struct, frozen=True):
     message: str
 
 
-_NOT_RUNNING = _Condition(
-    kind="engine",
-    subject="",
-    severity=Severity.ERROR,
-    cause="the engine is not running",
-    since="",
-    remedy="Start it with `systemctl restart ishmael`. If that fails, `journalctl -u ishmael` has the reason.",
-)
 Findings = tuple[tuple[Outcome, ...], tuple[_Condition, ...]]
+
+
+def _not_running() -> _Condition:
+    return _Condition(
+        kind="engine",
+        subject="",
+        severity=Severity.ERROR,
+        cause="the engine is not running",
+        since="",
+        remedy=f"Start it with `{systemd_command('systemctl')} restart ishmael`. "
+        f"If that fails, `{systemd_command('journalctl')} -u ishmael` has the reason.",
+    )
 
 
 def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
@@ -102,7 +107,7 @@ def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
 
     if config.userns_remap and _is_engine_running(bootstrap.remapped(config)[0]):
         return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
-    return trio.run(bootstrap.examine, config, repair, confirmed), (_NOT_RUNNING,)
+    return trio.run(bootstrap.examine, config, repair, confirmed), (_not_running(),)
 
 
 def report(outcomes: Sequence[Outcome], conditions: Sequence[_Condition], arguments: argparse.Namespace) -> str:

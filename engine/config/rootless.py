@@ -28,6 +28,11 @@ def user_id() -> int:
     return user.uid if user else os.geteuid()
 
 
+def systemd_command(program: str) -> str:
+    """Return `systemctl` or `journalctl`, with the option that selects this engine's service manager."""
+    return f"{program} --user" if owner() else program
+
+
 def runtime_folder() -> str:
     return os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{user_id()}"
 

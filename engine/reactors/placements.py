@@ -21,6 +21,7 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder, is_within
 from engine.aggregates.volume import VolumeState, VolumeStatus
+from engine.config.rootless import systemd_command
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.storage import Disks
 from engine.eventlog.store import StateStore
@@ -160,7 +161,8 @@ class Placements:
         try:
             self._disks.check_root()
         except MissingDiskError as error:
-            remedy = "Mount the right disk there, and restart the engine with `systemctl restart ishmael`."
+            systemctl = systemd_command("systemctl")
+            remedy = f"Mount the right disk there, and restart the engine with `{systemctl} restart ishmael`."
             return [
                 Condition(
                     kind="root", subject=self._data_root, cause=error.message, remedy=remedy, stops_containers=True

@@ -204,7 +204,7 @@ def test_commands_that_only_report_leave_the_containers_of_a_dead_supervisor(own
     try:
         assert "reads all" in own.run(own.python, "-m", "engine", "dry-run", "--rootless").stdout
         report = own.run(own.python, "-m", "engine", "doctor", "--rootless").stdout
-        assert "the engine is not running" in report
+        assert "the engine is not running. Start it with `systemctl --user restart ishmael`" in report
         assert b"httpd" in command_line.read_bytes()
     finally:
         own.start()

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.config.rootless import systemd_command
 from engine.drivers.interfaces.host import Host
 from engine.drivers.interfaces.network import Resolver
 from engine.drivers.interfaces.plugins import PluginReader
@@ -137,7 +138,8 @@ def certificates(store: StateStore, validities: Callable[[], Mapping[str, tuple[
                 subject=path,
                 severity=Severity.ERROR if has_expired else Severity.WARNING,
                 cause=f"the certificate {path} " + ("has expired" if has_expired else f"expires in {hours_left} hours"),
-                remedy="Replace the file, and reload the engine with `systemctl reload ishmael` or SIGHUP.",
+                remedy="Replace the file, and reload the engine with "
+                f"`{systemd_command('systemctl')} reload ishmael` or SIGHUP.",
             )
 
 
