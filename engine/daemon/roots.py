@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from engine.aggregates.values.container.id_map import IdMap
+from engine.config import rootless
 from engine.config.daemon import ConfigError
 from engine.lib.entropy import Entropy
 from engine.lib.file_patterns import matching
@@ -93,6 +94,8 @@ def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: S
     for data, runtime in pairs:
         check_data_root(data, (runtime, *others))
         check_exec_root(runtime, (data, *others))
+        if rootless.owner() is None:
+            _check_not_rootless(data)
     with contextlib.ExitStack() as stack:
         for data, runtime in pairs:
             _create_root(data, group)
@@ -178,6 +181,15 @@ def check_not_replaced(data_root: str, exec_root: str, boot_id: str) -> None:
             )
     with contextlib.suppress(OSError):  # The engine must start on a full disk too.
         record.write_text(f"{place}\n{inode}")
+
+
+def _check_not_rootless(data_root: str) -> None:
+    """Raise ConfigError for the data root of a rootless engine, whose user would lose access to it."""
+    record = Path(data_root, "id-map")
+    if exists(record):
+        raise ConfigError(
+            f"{data_root} belongs to a rootless engine, as {record} shows: run this as its user, with --rootless"
+        )
 
 
 def check_same_ids(data_root: str, id_map: IdMap) -> None:

@@ -338,6 +338,13 @@ def test_ranges_of_ids_may_overlap_and_include_the_user(own: RootlessEngine) -> 
     assert list(map(int, done.stdout.split())) == [0, USER, 1, 1, FIRST_SUBORDINATE, 200000], done.stderr
 
 
+def test_a_command_of_root_does_not_take_the_data_root_from_its_user(own: RootlessEngine) -> None:
+    roots = ("--data-root", str(own.data_root), "--exec-root", str(own.exec_root))
+    done = own.in_namespace(sys.executable, "-m", "engine", "teardown", *roots, check=False)
+    assert own.data_root.stat().st_uid == USER
+    assert "belongs to a rootless engine" in done.stderr
+
+
 def test_a_user_beyond_the_range_is_refused_with_the_remedy(own: RootlessEngine) -> None:
     assert "ishmaeld teardown --rootless" in own.cli("run", "--rm", "-u100000", "busybox", "true", check=False).stderr
 
