@@ -114,6 +114,14 @@ def test_containers_and_execs_run_with_various_options(own: RootlessEngine, opti
     own.cli("rm", "-f", name)
 
 
+def test_a_container_with_the_hosts_pids_cannot_enter_the_engines_helpers(own: RootlessEngine) -> None:
+    """They have its user, and fewer capabilities. The root of slirp4netns has /run, with the engine's socket."""
+    own.wait_for(lambda: reaches(own, HOST))
+    helpers = [str(pid) for pid in (*uplinks(own), *own.supervisors())]
+    script = 'for pid; do if ls "/proc/$pid/root/" >/dev/null; then echo "$pid"; fi; done'
+    assert own.out("run", "--rm", "--pid=host", "busybox", "sh", "-c", script, "sh", *helpers, "self") == "self"
+
+
 def test_a_container_with_the_hosts_devices_gets_a_terminal(own: RootlessEngine) -> None:
     name = own.out("run", "-d", "-v", "/dev:/dev", "busybox", "sleep", "1000")
     try:

@@ -27,11 +27,15 @@ _NET = "169.254.213"
 """Link-local, so that the namespace's own addresses hide no host that a container may want to reach."""
 ARGUMENTS = {
     "slirp4netns": f"--configure --mtu 65520 --cidr {_NET}.0/24 --disable-host-loopback --disable-dns --enable-sandbox "
-    f"--enable-seccomp --netns-type path NAMESPACE {INTERFACE}",
+    f"--enable-seccomp --exit-fd 0 --netns-type path NAMESPACE {INTERFACE}",
     "pasta": f"--foreground --quiet --config-net --ipv4-only -I {INTERFACE} -a {_NET}.100 -n 24 -g {_NET}.2 "
     "--no-map-gw -t none -u none -T none -U none --netns NAMESPACE",
 }
 """The arguments by program, in the order of preference: slirp4netns also starts on a host that has no route yet."""
+_SETPRIV_OPTIONS = {"slirp4netns": ("--rgid", "1", "--keep-groups"), "pasta": ("--pdeathsig", "KILL")}
+"""A container with `--pid host` must not enter the root of slirp4netns, which has the user's sockets in /run. The
+kernel refuses that if the real group differs from the effective one. It then also clears the parent-death signal, so
+slirp4netns watches its standard input instead. pasta makes itself undumpable."""
 READY_S, POLL_S = 10.0, 0.01
 RESTART_DELAY_S_MIN, RESTART_DELAY_S_MAX = 0.1, 30.0
 
@@ -102,15 +106,15 @@ class Uplink:
                 await trio.lowlevel.wait_readable(ended)
         finally:
             process.kill()
-            process.wait()
+            process.communicate()  # It also closes the pipe.
         return process.returncode
 
     def _spawn(self, name: str) -> subprocess.Popen[bytes]:
-        # The kernel kills the program when the thread that started it ends, so this runs on the main thread.
+        # The kernel kills pasta when the thread that started it ends, so this runs on the main thread.
         arguments = (self._path if word == "NAMESPACE" else word for word in ARGUMENTS[name].split())
-        command = ["setpriv", "--pdeathsig", "KILL", name, *arguments]
+        command = ["setpriv", *_SETPRIV_OPTIONS[name], name, *arguments]
         with self._log.open("wb") as log:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+            return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
 
 
 def _has_route() -> bool:

@@ -134,6 +134,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
             "seccomp": _seccomp_program(syscalls, self.may_fork, self.socket_families),
             "heap_bytes": self.heap_bytes,
             "has_network": bool(self.socket_families),
+            "may_fork": self.may_fork,
             "may_import": self.may_import,
             "tcp_ports": self.tcp_ports,
             "user": self.user,

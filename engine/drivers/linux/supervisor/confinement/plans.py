@@ -44,6 +44,7 @@ class Confinement(TypedDict):
     seccomp: str
     heap_bytes: int
     has_network: bool
+    may_fork: bool
     may_import: bool
     tcp_ports: tuple[int, ...]
     user: tuple[int, int] | None

@@ -44,6 +44,9 @@ def confine(confinement: Confinement, mounts: Sequence[Mount]) -> None:
         os.setresgid(gid, gid, gid)
         os.setresuid(uid, uid, uid)
         capabilities = 0
+    if not confinement.get("may_fork"):  # Children, such as ssh, open their parent's descriptors through /proc.
+        # Otherwise a container with `--pid host`, the same user and more capabilities could trace the process.
+        kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
     kernel.capset(capabilities, capabilities, 0)
     kernel.load_seccomp(bytes.fromhex(confinement["seccomp"]), 0)
 
