@@ -6,6 +6,7 @@ import errno
 import io
 import os
 import stat
+import sys
 import tarfile
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
@@ -437,6 +438,18 @@ async def test_a_data_root_keeps_its_original_storage_driver(tmp_path: Path) -> 
     assert await storage_driver(str(tmp_path / "old"), "") == "overlay2"
     (tmp_path / "prepared/layers/lost+found").mkdir(parents=True)
     assert await storage_driver(str(tmp_path / "prepared"), "vfs") == "vfs"
+
+
+@pytest.mark.parametrize(("driver", "is_refused"), [("overlay2", True), ("vfs", False)])
+async def test_overlay_layers_cannot_move_into_a_user_namespace(tmp_path: Path, driver: str, is_refused: bool) -> None:
+    """Overlays read other attributes there, so the files of a directory that a layer has replaced would be back."""
+    await storage_driver(str(tmp_path), driver)
+    (tmp_path / "layers" / ("a" * 64)).mkdir(parents=True)
+    script = f"import trio, {storage_driver.__module__} as m; trio.run(m.storage_driver, {str(tmp_path)!r}, '')"
+    done = await trio.run_process(["unshare", "-r", sys.executable, "-c", script], capture_stderr=True, check=False)
+    assert bool(done.returncode) == is_refused, done.stderr
+    assert (b"deleted files would be back" in done.stderr) == is_refused
+    assert await storage_driver(str(tmp_path), "") == driver
 
 
 async def test_layers_are_copied_if_overlayfs_cannot_be_mounted(tmp_path: Path) -> None:
