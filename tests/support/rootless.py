@@ -26,6 +26,8 @@ class RootlessEngine(Engine):
         super().__init__(*flags)
         self.group = USER
         """The primary group of the next commands."""
+        self.mount_script = ""
+        """Runs as root in the mount namespace of the next commands."""
         self.root.chmod(0o755)
         self.home, self.runtime = self.root / "home", self.root / "run"
         for folder in (self.home, self.runtime, self.root / "etc", self.root / "private"):
@@ -44,7 +46,7 @@ class RootlessEngine(Engine):
     def as_user(self, *command: str) -> list[str]:
         return [
             "nsenter", f"--net=/run/netns/{self.name}", "unshare", "-m", "--propagation", "slave",
-            "sh", "-ec", _PREPARE, str(self.root), str(ROOT),
+            "sh", "-ec", self.mount_script + _PREPARE, str(self.root), str(ROOT),
             "setpriv", f"--reuid={USER}", f"--regid={self.group}", "--clear-groups", "env", "-i",
             "PATH=/usr/bin:/bin", f"HOME={self.home}", f"XDG_RUNTIME_DIR={self.runtime}", *command,
         ]  # fmt: skip

@@ -420,6 +420,18 @@ def test_an_engine_that_is_restarted_after_newgrp_runs_containers(own: RootlessE
 
 
 @pytest.mark.slow
+def test_containers_run_if_proc_and_sys_have_other_options_for_access_times(own: RootlessEngine) -> None:
+    """WSL 2 mounts both with `noatime`."""
+    own.stop_with_supervisor()
+    own.mount_script = "mount -o remount,bind,noatime /proc; mount -o remount,bind,nodiratime /sys"
+    try:
+        own.start()
+        own.cli("run", "--rm", "busybox", "ls", "/proc/1", "/sys/class")
+    finally:
+        own.mount_script = ""
+
+
+@pytest.mark.slow
 def test_the_engine_names_a_changed_primary_group(own: RootlessEngine) -> None:
     passwd = own.root / "etc/passwd"
     former = passwd.read_text()

@@ -295,7 +295,7 @@ def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label:
     target = open_destination(root_fd, destination, uids, directory=True)
     _refuse_proc(root_fd, target, -1 if entry["type"] == "proc" else None)
     try:
-        kernel.mount(os.fsencode(entry["source"]), fd_path(target), entry["type"].encode(), flags, data)
+        _mount_new(os.fsencode(entry["source"]), fd_path(target), entry["type"].encode(), flags, data)
     except OSError as error:
         raise remedies.for_mount(error, entry["type"]) from error
     os.close(target)
@@ -304,6 +304,23 @@ def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label:
         os.setxattr(fd_path(top), "security.selinux", label)
         os.close(top)
     _set_attributes(root_fd, entry, destination)
+
+
+def _mount_new(source: bytes, target: bytes, kind: bytes, flags: int, data: bytes) -> None:
+    try:
+        kernel.mount(source, target, kind, flags, data)
+    except PermissionError:
+        # A user namespace gets proc and sysfs only with the options for access times of a mount that it has already.
+        existing = {b"proc": "/proc", b"sysfs": "/sys"}.get(kind)
+        if existing is None or not kernel.UNPRIVILEGED:
+            raise
+        kernel.mount(source, target, kind, flags | _atime_flags(existing), data)
+
+
+def _atime_flags(path: str) -> int:
+    present = os.statvfs(path).f_flag
+    flags = present & (os.ST_NOATIME | os.ST_NODIRATIME)  # mount(2) has the same numbers for these two.
+    return flags if present & (os.ST_NOATIME | os.ST_RELATIME) else flags | kernel.MS_STRICTATIME
 
 
 def _mode_of(root_fd: int, path: bytes) -> bytes:
