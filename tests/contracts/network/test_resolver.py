@@ -471,6 +471,7 @@ async def tell(site: Site, packets: Sequence[bytes]) -> None:
     """Send without waiting for replies."""
     opened = await site.world.inside(site.container.netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     with opened:
+        opened.bind(("", 1053))  # An ephemeral port could go to the next client, which would get these replies.
         for packet in packets:
             opened.sendto(packet, (RESOLVER, 53))
 
