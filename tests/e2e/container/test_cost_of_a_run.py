@@ -86,11 +86,11 @@ def test_the_160th_network_costs_little_more_than_the_first() -> None:
     with closing(CountingEngine("--default-address-pool=base=10.200.0.0/16,size=24")) as engine:
         engine.start()
         counts = []
-        for number in range(160):
+        for number in range(160 + RUNS):
             before = engine.function_calls()
             engine.post("/networks/create", {"Name": f"network-{number}"})
             counts.append(engine.function_calls() - before)
     first = min(counts[:NETWORK_SAMPLES])
-    last = min(counts[-NETWORK_SAMPLES:])
+    last = min(counts[160 - NETWORK_SAMPLES :])
     print(f"function calls of the first networks: {first}; of the last: {last}")
     assert last <= 1.5 * first
