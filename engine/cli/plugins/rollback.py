@@ -7,7 +7,7 @@ import time
 from argparse import Namespace
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, NoReturn
 from urllib.parse import quote
 
 from engine.cli.plugins.client import Client, CommandError
@@ -27,7 +27,9 @@ def _run(client: Client, arguments: Namespace) -> None:
         print_table(("NAME",), ([name] for name in _names(client)))
         return
     path = f"/deployments/{quote(arguments.name, safe='')}"
-    if arguments.list:
+    if arguments.check_update:
+        _report_outdated_unit(client, path)
+    elif arguments.list:
         _list(client, path)
     elif arguments.forget:
         answer = client.json("DELETE", path)
@@ -37,6 +39,19 @@ def _run(client: Client, arguments: Namespace) -> None:
             print(f"The data that a rollback replaced is kept; `docker snapshot rm {reference}` erases it.")
     else:
         _roll_back(client, f"{path}/rollback", arguments)
+
+
+def _report_outdated_unit(client: Client, path: str) -> NoReturn:
+    """Stop the nightly unit of version 0.4.0, and raise a condition, because nobody may be reading its output."""
+    failure = (
+        "ishmael-update@.service is from version 0.4.0, and no longer updates anything. Replace its `ExecStart` lines "
+        "with `ExecStart=docker upgrade`, and run `systemctl daemon-reload`."
+    )
+    try:
+        client.json("POST", f"{path}/report", {"failure": failure})
+    except CommandError as error:
+        raise CommandError(f"{failure}\nThe failure was not recorded: {error}") from error
+    raise CommandError(failure)
 
 
 def _list(client: Client, path: str) -> None:
@@ -132,6 +147,7 @@ PLUGIN = Command(
         Argument("--dry-run", "only print what would change"),
         Argument("--list", "list the deployments with their verdicts and changes; without NAME, list the names"),
         Argument("--forget", "erase the earlier deployments, with their secrets and snapshots"),
+        Argument("--check-update", "replaced by `docker upgrade`; fails, and raises the condition `upgrade`"),
     ),
     examples="rollback shop\nrollback --list shop\nrollback --to 2 --with-data shop",
 )

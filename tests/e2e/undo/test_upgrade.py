@@ -283,6 +283,16 @@ def test_an_image_that_was_rolled_back_by_hand_needs_a_flag(deploy: Deploy, tmp_
     assert site.inspect()["Id"] != site.first_id and not site.condition("upgrade")
 
 
+def test_the_nightly_unit_of_version_0_4_fails_with_a_condition_that_says_what_to_do(deploy: Deploy) -> None:
+    site = deploy({"app": service(labels=LABEL)})
+    for project in ("shop", "unknown"):
+        check = site.engine.cli("rollback", "--check-update", project, check=False)
+        assert check.returncode == 1 and "ExecStart=docker upgrade" in check.stderr
+    assert "`ExecStart=docker upgrade`, and run `systemctl daemon-reload`" in site.condition("upgrade")
+    site.upgrade(0)
+    assert not site.condition("upgrade")
+
+
 def test_a_failure_of_compose_is_a_condition_and_a_stopped_project_is_left_alone(deploy: Deploy) -> None:
     site = deploy(immich())
     for command, settings in (("config", {"typo": 1}), ("pull", {"image": "127.0.0.1:1/app", "pull_policy": "always"})):
