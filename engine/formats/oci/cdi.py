@@ -101,7 +101,7 @@ def _names(request: DeviceRequest, devices: Mapping[str, object]) -> Sequence[st
             counted = ["all"] if request.count < 0 else map(str, range(min(request.count, len(devices) + 1)))
             return [f"{kind}={device_id}" for device_id in request.device_ids or counted]
     capabilities = " ".join(f"[{' '.join(group)}]" for group in request.capabilities or ())
-    raise Rejected(
+    raise ResourceUnavailableError(
         Reason.INVALID, f'could not select device driver "{request.driver}" with capabilities: [{capabilities}]'
     )
 
