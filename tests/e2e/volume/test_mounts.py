@@ -45,6 +45,32 @@ def test_a_volume_subpath_can_be_mounted(engine: Engine) -> None:
     assert (engine.root / "copied").read_text() == "one\n"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["subpath", "short bind"])
+def test_a_restart_policy_waits_for_a_file_of_a_late_disk(engine: Engine, tmp_path: Path, kind: str) -> None:
+    for folder in ("disk", "empty"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "disk/file").write_text("settings")
+
+    def show(folder: str) -> None:
+        (tmp_path / "next").symlink_to(folder)
+        (tmp_path / "next").replace(tmp_path / "current")
+
+    show("disk")
+    engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}/current", "disk")
+    mounts = {
+        "subpath": "--mount=src=disk,dst=/file,volume-subpath=file",
+        "short bind": f"--volume={tmp_path}/current/file:/file",
+    }
+    script = "until rm /exit; do sleep 0.1; done"
+    engine.cli("run", "-d", "--name=app", "--restart=always", mounts[kind], "busybox", "sh", "-c", script)
+    show("empty")
+    engine.touch_to_exit("app", "/exit")
+    engine.wait_for(lambda: "error mounting" in engine.json("/containers/app/json")["State"]["Error"])
+    show("disk")
+    engine.wait_for(lambda: engine.cli("exec", "app", "cat", "/file", check=False).stdout == "settings")
+
+
 def test_a_subpath_never_leads_out_of_its_volume(engine: Engine, tmp_path: Path) -> None:
     """Neither by its path nor by links that another user of the volume created."""
     (tmp_path / "secret").write_text("the host's")

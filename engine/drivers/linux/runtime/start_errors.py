@@ -39,7 +39,9 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
         )
     code = code or 128
     kind = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
-    retriable = failure.errno in _ERRORS_OF_SHARES
+    # While a disk is late, a volume's subpath is missing, and `-v` creates a directory in the place of a file.
+    lacks_mount_source = code == 127 and 'error mounting "' in text
+    retriable = lacks_mount_source or failure.errno in _ERRORS_OF_SHARES
     return DriverError(operation, prefix + text, kind=kind, errno=failure.errno, exit_code=code, retriable=retriable)
 
 
