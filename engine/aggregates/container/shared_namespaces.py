@@ -37,6 +37,11 @@ def dependencies(state: ContainerState) -> tuple[ContainerID, ...]:
     return tuple(other for other in container_ids if other != state.container_id)
 
 
+def not_running_error(dependency: ContainerState) -> type[Rejected]:
+    """Return the type of error for a needed container that does not run. If it will, a restart policy tries again."""
+    return ResourceUnavailableError if dependency.starting or dependency.status is Status.RESTARTING else Rejected
+
+
 def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Kind) -> None:
     """Check that a container can join a namespace of `owner` now.
 
@@ -46,7 +51,7 @@ def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Ki
     """
     if owner.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")
-    not_running = ResourceUnavailableError if owner.starting or owner.status is Status.RESTARTING else Rejected
+    not_running = not_running_error(owner)
     if not owner.alive and kind is Kind.NETWORK:
         status = "exited" if owner.has_been_started else "created"
         raise not_running(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from engine.drivers.interfaces.runtime import ExecLaunch, Launch, Stdio
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.formats.oci import spec as oci
 from engine.lib.errors import DriverError
+from engine.planning.container.start_failures import is_transient
 from tests.deadlines import DEADLINE_S
 from tests.support.containers import RuntimeFixture, logged
 
@@ -251,6 +253,20 @@ async def test_a_pid_that_is_no_longer_the_containers_is_refused(port: RuntimeFi
     )
     with pytest.raises(DriverError, match="is not running"):
         await port.runtime.execute(stale)
+
+
+async def test_a_start_is_tried_again_only_if_the_owner_of_its_namespace_has_ended(port: RuntimeFixture) -> None:
+    async def failure_of(command: str) -> DriverError:
+        launch = port.launch(command, shared=oci.Shared(network=f"/proc/{pid}/ns/net"))
+        with pytest.raises(DriverError) as failure:
+            await port.runtime.start(replace(launch, namespace_owners={pid: owner.container_id}))
+        return failure.value
+
+    owner, pid = await donor(port)
+    assert not is_transient(await failure_of("missing"))
+    os.kill(pid, signal.SIGKILL)
+    await port.exit_of(owner)
+    assert is_transient(await failure_of("true"))
 
 
 async def test_with_the_hosts_pid_namespace_all_processes_end_with_the_first_one(

@@ -15,6 +15,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
+from engine.reactors.container.files.storage import ContainerStorage
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.explanations import listed_failures, project_changes
 from tests.simulation.machine import Behaviour
@@ -364,6 +365,26 @@ def test_why_does_not_say_that_an_update_of_one_service_replaces_the_others(tell
         await site.reboot()
         await trio.sleep(5)
         assert project_changes(site.world, "site") == ["deployment 1 began (root)", "deployment 2 began (root)"]
+
+    tell(story)
+
+
+def test_a_start_is_tried_again_if_the_linked_container_crashes_meanwhile(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(site: Site) -> None:
+        async def until_db_has_crashed(*_: object) -> None:
+            while site.world.state("app").run == 2 and site.status("db") == {Status.RUNNING}:
+                await trio.sleep(0.01)
+
+        await site.run("db", behaviour=Behaviour(after_s=5, code=1))
+        await site.run("app", Links=["db:db"])
+        monkeypatch.setattr(ContainerStorage, "wait_for_uploads", until_db_has_crashed)
+        await site.reboot()
+        await trio.sleep(30)
+        assert "Cannot link" in site.events(c.ContainerStartFailed, "app")[0].event.error
+        assert site.status("app") == {Status.RUNNING}
+        await site.world.ask("POST", "/containers/db/stop", status=204)
 
     tell(story)
 

@@ -276,7 +276,10 @@ class LinuxRuntime:
         except SupervisorError as failure:
             await self._groups.leave_scope(launch.container_id)
             prefix = START_PREFIX + "error during container init: " if is_native else CREATE_PREFIX
-            raise start_error("start", prefix, failure) from failure
+            error = start_error("start", prefix, failure)
+            # The owner of a shared namespace can crash at any step of the start, and may be restarted.
+            error.retriable |= any(map(_is_exiting, launch.namespace_owners))
+            raise error from failure
         key = (launch.container_id, launch.run, "")
         if key not in self._exits:
             self._running[key] = pid
@@ -651,6 +654,15 @@ def _usage(counters: Mapping[str, int] | None) -> Usage | None:
 
 def _valid_fds(*fds: int) -> tuple[int, ...]:
     return tuple(fd for fd in fds if fd >= 0)
+
+
+def _is_exiting(pid: int) -> bool:
+    """Return whether a process has ended or is about to. It gives up its root first, and then its namespaces."""
+    try:
+        os.readlink(f"/proc/{pid}/root")
+    except OSError as error:
+        return error.errno in (errno.ENOENT, errno.ESRCH)
+    return False
 
 
 def _runtime_for_hooks() -> str:

@@ -17,6 +17,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from engine.aggregates.container.shared_namespaces import not_running_error
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.etc_files import relinked
 from engine.aggregates.values.container.links import Link, variables
@@ -50,7 +51,7 @@ class LegacyLinks:
             linked = self._store.container(link.container_id)
             if not linked.alive:
                 description = f"/{self._name(link)} AS /{state.name}/{link.alias}"
-                raise Rejected(Reason.SYSTEM, f"Cannot link to a non running container: {description}")
+                raise not_running_error(linked)(Reason.SYSTEM, f"Cannot link to a non running container: {description}")
             if self._lease(link) is None:
                 message = f"Cannot link to /{linked.name}, as it does not belong to the default network"
                 raise Rejected(Reason.SYSTEM, message)
