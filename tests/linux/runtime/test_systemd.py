@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -162,6 +163,31 @@ async def test_a_unit_whose_cgroup_is_already_gone_is_removed_with_its_container
         (transient / SCOPE.name).unlink()
         await groups.leave_scope("x")
         assert manager.asked == ["StopUnit"], "it is gone, and nobody is asked"
+
+
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize("outcome", ["emptied", "removed", "unkillable"])
+async def test_a_scope_is_stopped_only_after_its_killed_processes_had_time_to_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: str
+) -> None:
+    stop_scope = AsyncMock()
+    monkeypatch.setattr(systemd, "stop_scope", stop_scope)
+    events = Path(f"{tmp_path}{SCOPE.path}/cgroup.events")
+    events.parent.mkdir(parents=True)
+    events.write_text("populated 1")
+    groups = ContainerGroups(str(tmp_path / "claims"), HostFacts(version=2, unified=str(tmp_path)))
+    groups.learn({"x": SCOPE.path})
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(groups.leave_scope, "x")
+        await trio.sleep(0.1)
+        assert not stop_scope.called
+        if outcome == "emptied":
+            events.write_text("populated 0")
+        elif outcome == "removed":
+            events.unlink()
+        await trio.sleep(0.1)
+        assert stop_scope.called == (outcome != "unkillable")
+    stop_scope.assert_awaited_once_with(SCOPE)
 
 
 async def test_a_missing_systemd_gives_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

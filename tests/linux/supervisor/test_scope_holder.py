@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
+from msgspec.structs import replace
 
 from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.runtime import driver
@@ -68,3 +70,28 @@ async def test_a_new_limit_on_processes_ends_the_holder_and_nothing_else(port: R
     await port.runtime.update(launch.container_id, {"pids": {"limit": 5}})
     await until(lambda: not holders.read_text())
     assert members(str(scope)) == (pid,)
+
+
+async def test_the_late_stop_of_a_scope_cannot_hit_the_next_run(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stop_slowly(scope: Scope) -> None:
+        is_stopping.set()
+        with trio.move_on_after(0.3):
+            await has_started.wait()
+        assert not has_started.is_set()
+
+    is_stopping = trio.Event()
+    has_started = trio.Event()
+    launch = port.launch("true")
+    launch.spec["linux"]["cgroupsPath"] = f"{SLICE}:docker:{launch.container_id}"
+    await port.runtime.start(launch)
+    await port.exit_of(launch)
+    with monkeypatch.context() as patches:
+        patches.setattr(driver.systemd, "is_known", lambda scope: True)
+        patches.setattr(driver.systemd, "stop_scope", stop_slowly)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(port.runtime.forget, launch.container_id, launch.run)
+            await is_stopping.wait()
+            await port.runtime.start(replace(launch, run=launch.run + 1))
+            has_started.set()

@@ -21,6 +21,8 @@ from engine.lib.errors import DriverError, ErrorKind
 
 FREEZE_DEADLINE_S = 10.0
 FREEZE_POLL_S = 0.005
+EMPTY_DEADLINE_S = 2.0
+EMPTY_POLL_S = 0.002
 _FILES = trio.CapacityLimiter(4)
 
 
@@ -144,8 +146,22 @@ class ContainerGroups:
         path = self.path(container_id)
         scope = scope_plan.Scope.at(path)
         if scope is not None and (systemd.is_known(scope) or _exists(self.facts.unified + path)):
+            await _wait_until_empty(self.facts.unified + path)
             with contextlib.suppress(DriverError):
                 await systemd.stop_scope(scope)
+
+
+async def _wait_until_empty(directory: str) -> None:
+    """Wait briefly until the killed processes of a scope have left its cgroup, or the cgroup is gone.
+
+    If systemd stops a scope that has processes, it waits for the kernel's notice that the cgroup is empty. That notice
+    is lost if the supervisor removes the cgroup first. The unit then blocks the next start for 90 seconds.
+    """
+    with trio.move_on_after(EMPTY_DEADLINE_S), contextlib.suppress(OSError):
+        while True:
+            if "populated 0" in _read(f"{directory}/cgroup.events"):
+                return
+            await trio.sleep(EMPTY_POLL_S)
 
 
 def _claimed(folder: str) -> dict[str, str]:

@@ -59,6 +59,7 @@ from engine.drivers.linux.supervisor.protocol import messages
 from engine.drivers.linux.supervisor.protocol.messages import Arguments, Notification, Reply, Verb
 from engine.drivers.linux.supervisor.protocol.plans import CheckpointPlan, LogPlan
 from engine.lib.concurrency.bulkhead import Bulkhead
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)
@@ -105,6 +106,7 @@ class LinuxRuntime:
         self._apparmor = apparmor
         self._connection = Connection(exec_root, data_root, listener_fds)
         self._groups_or_none: ContainerGroups | None = None
+        self._forgetting = KeyedLocks()
         self._running: dict[Key, int] = {}
         self._exits: dict[Key, Exit] = {}
         self._changed = trio.Event()
@@ -251,6 +253,10 @@ class LinuxRuntime:
     # ---- Runtime
 
     async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
+        if self._forgetting.is_held(launch.container_id):
+            # All runs have a scope of the same name, so the stop of the previous one must not come after this start.
+            async with self._forgetting.hold(launch.container_id):
+                pass
         plan.check_user(launch.spec["process"], self.facts)
         if self._apparmor is not None and launch.spec["process"].get("apparmorProfile") == APPARMOR_DEFAULT:
             await self._apparmor.ensure_default()
@@ -546,10 +552,12 @@ class LinuxRuntime:
             self._ooms.pop((container_id, run), None)
         group = None if exec_id else cgroup_plan.group_plan(self.facts, self.cgroup_of(container_id), {})
         request = messages.ForgetRequest(container_id=container_id, run=run, exec_id=exec_id, group=group)
-        await self._request(messages.FORGET, request)
         if exec_id:
+            await self._request(messages.FORGET, request)
             return
-        await self._groups.leave_scope(container_id)
+        async with self._forgetting.hold(container_id):
+            await self._request(messages.FORGET, request)
+            await self._groups.leave_scope(container_id)
         if not any(key[0] == container_id for key in self._running):
             self._groups.forget(container_id)
 
