@@ -17,8 +17,10 @@ from jeepney.low_level import Parser
 
 from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime import systemd
+from engine.drivers.linux.runtime.connection import SupervisorError
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.scope_plan import Scope
+from engine.drivers.linux.runtime.start_errors import start_error
 from engine.lib.errors import DriverError
 from engine.planning.container.start_failures import is_transient
 from tests.support.containers import RuntimeFixture
@@ -230,3 +232,17 @@ async def test_a_start_that_timed_out_in_systemd_can_be_retried(
         with pytest.raises(DriverError, match="Timeout waiting for systemd") as failure:
             await port.runtime.start(launch)
     assert is_transient(failure.value)
+
+
+@pytest.mark.parametrize(
+    ("message", "is_tried_again"),
+    [
+        ('unable to apply cgroup configuration: unable to start unit "x.scope": Message recipient disconnected', True),
+        ("unable to apply cgroup configuration: Timeout waiting for systemd to create x.scope", True),
+        ("error setting cgroup config: unable to set unit properties: Message recipient disconnected", True),
+        ('error setting cgroup config: failed to write "1": invalid argument', False),
+    ],
+)
+def test_a_start_is_tried_again_if_systemd_does_not_answer_runc(message: str, is_tried_again: bool) -> None:
+    failure = SupervisorError({"message": message, "errno": 0, "exit_code": 0})
+    assert is_transient(start_error("start", "", failure)) == is_tried_again

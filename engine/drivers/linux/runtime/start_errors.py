@@ -15,6 +15,8 @@ CREATE_PREFIX = "failed to create task for container: OCI runtime create failed:
 START_PREFIX = CREATE_PREFIX + "unable to start container process: "
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 _ERRORS_OF_SHARES = (errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ETIMEDOUT, errno.EIO)
+_ERRORS_OF_SYSTEMD = ("unable to start unit", "unable to set unit properties", "timeout waiting for systemd")
+"""How runc reports a failed request to systemd. It gives no error number."""
 
 
 def start_error(operation: str, prefix: str, failure: SupervisorError) -> DriverError:
@@ -41,7 +43,8 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
     kind = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
     # While a disk is late, a volume's subpath is missing, and `-v` creates a directory in the place of a file.
     lacks_mount_source = code == 127 and 'error mounting "' in text
-    retriable = lacks_mount_source or failure.errno in _ERRORS_OF_SHARES
+    has_systemd_failed = any(phrase in lower for phrase in _ERRORS_OF_SYSTEMD)
+    retriable = lacks_mount_source or has_systemd_failed or failure.errno in _ERRORS_OF_SHARES
     return DriverError(operation, prefix + text, kind=kind, errno=failure.errno, exit_code=code, retriable=retriable)
 
 
