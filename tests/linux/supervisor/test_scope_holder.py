@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from engine.drivers.linux.runtime.cgroup_plan import group_plan
 from engine.drivers.linux.runtime.meter import members
 from engine.drivers.linux.runtime.scope_plan import Scope
 from engine.drivers.linux.supervisor import cgroups
+from engine.lib.errors import DriverError
 from tests.support.containers import RuntimeFixture
 from tests.support.parts.processes import until
 
@@ -95,3 +97,20 @@ async def test_the_late_stop_of_a_scope_cannot_hit_the_next_run(
             await is_stopping.wait()
             await port.runtime.start(replace(launch, run=launch.run + 1))
             has_started.set()
+
+
+@pytest.mark.parametrize("is_empty", [True, False])
+async def test_a_scope_that_blocks_a_start_is_stopped_only_if_it_is_empty(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch, is_empty: bool
+) -> None:
+    launch = port.launch("sleep", "1000")
+    launch.spec["linux"]["cgroupsPath"] = f"{SLICE}:docker:{launch.container_id}"
+    if not is_empty:
+        await port.runtime.start(launch)
+    stop_scope = AsyncMock()
+    monkeypatch.setattr(driver.systemd, "is_known", lambda scope: True)
+    monkeypatch.setattr(driver.systemd, "start_scope", AsyncMock(side_effect=DriverError("systemd", "Timeout")))
+    monkeypatch.setattr(driver.systemd, "stop_scope", stop_scope)
+    with pytest.raises(DriverError, match="Timeout"):
+        await port.runtime.start(launch)
+    assert stop_scope.called == is_empty

@@ -150,6 +150,18 @@ class ContainerGroups:
             with contextlib.suppress(DriverError):
                 await systemd.stop_scope(scope)
 
+    async def leave_scope_if_empty(self, container_id: str) -> None:
+        """Stop a scope that an earlier run has left, for example because systemd was being executed anew just then."""
+        if _is_empty(self.facts.unified + self.path(container_id)):
+            await self.leave_scope(container_id)
+
+
+def _is_empty(directory: str) -> bool:
+    try:
+        return "populated 0" in _read(f"{directory}/cgroup.events")
+    except OSError as error:
+        return _is_gone(error)
+
 
 async def _wait_until_empty(directory: str) -> None:
     """Wait briefly until the killed processes of a scope have left its cgroup, or the cgroup is gone.
@@ -157,9 +169,9 @@ async def _wait_until_empty(directory: str) -> None:
     If systemd stops a scope that has processes, it waits for the kernel's notice that the cgroup is empty. That notice
     is lost if the supervisor removes the cgroup first. The unit then blocks the next start for 90 seconds.
     """
-    with trio.move_on_after(EMPTY_DEADLINE_S), contextlib.suppress(OSError):
+    with trio.move_on_after(EMPTY_DEADLINE_S):
         while True:
-            if "populated 0" in _read(f"{directory}/cgroup.events"):
+            if _is_empty(directory):
                 return
             await trio.sleep(EMPTY_POLL_S)
 

@@ -388,6 +388,7 @@ class LinuxRuntime:
             with trio.CancelScope(shield=True):
                 await self._request(messages.KILL_PLACEHOLDER, pid)
             if isinstance(error, DriverError):
+                await self._groups.leave_scope_if_empty(launch.container_id)  # It would block every later start too.
                 message = START_PREFIX + f"unable to apply cgroup configuration: {error.message}"
                 # Only an invalid limit is the container's own failure. After any other, a restart policy tries again.
                 is_invalid = isinstance(error, systemd.SystemdError) and error.name.endswith(".InvalidArgs")
