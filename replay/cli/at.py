@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.aggregates.system.daemon import DaemonStarted
+from engine.planning.container.status import counts_as_running
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
@@ -96,7 +97,9 @@ def _list_host_objects(hosts: Sequence[Invocation]) -> None:
     if arguments.json:
         states = [(host, state) for host, engine_state, _ in host_states for state in engine_state.living(kind)]
         lists_all = kind != "container" or arguments.all
-        first.print_json([host.with_log_name(plain(state)) for host, state in states if lists_all or state.alive])
+        first.print_json(
+            [host.with_log_name(plain(state)) for host, state in states if lists_all or counts_as_running(state)]
+        )
         return
     host_tables = {
         host.log_name: _table(kind, engine_state, now_ns, all_=arguments.all)

@@ -14,6 +14,7 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.volume import VolumeState
 from engine.lib.gocompat.duration import human_duration
 from engine.lib.gocompat.units import human_size
+from engine.planning.container.status import counts_as_running
 from replay.log.state import StateAt
 
 COMMAND_LENGTH_MAX = 20
@@ -27,8 +28,10 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def containers(engine_state: StateAt, now_ns: int, *, all_: bool) -> Table:
-    """Docker's `ps`; only running containers, unless `all_`."""
-    states: list[ContainerState] = [state for state in engine_state.living("container") if all_ or state.alive]
+    """Docker's `ps`; only running, paused and restarting containers, unless `all_`."""
+    states: list[ContainerState] = [
+        state for state in engine_state.living("container") if all_ or counts_as_running(state)
+    ]
     states.sort(key=lambda state: state.created_at, reverse=True)
     rows = tuple(
         (

@@ -11,6 +11,7 @@ from engine.aggregates.network.ports import ReservePorts
 from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.network.endpoints import PortRequest
 from replay.log.state import StateAt
+from replay.output import tables
 from tests.support.models.incidents import ROOT, Incident
 
 
@@ -101,3 +102,12 @@ def test_a_stop_that_is_still_waiting_is_mentioned() -> None:
     incident.run()
     incident.stop(ROOT, timeout_s=3600)
     assert incident.why().verdict == "web is running, but root asked it to stop at 03:01:10 UTC."
+
+
+def test_ps_at_a_moment_lists_a_container_that_waits_for_its_restart() -> None:
+    incident = Incident()
+    for name, policy in (("web", "always"), ("job", "no")):
+        incident.run(name, policy=policy)
+        incident.exit(1, name)
+    state = StateAt({CONTAINER.name: CONTAINER}).advance(incident.memory.log)
+    assert [row[-1] for row in tables.containers(state, incident.now, all_=False).rows] == ["web"]
