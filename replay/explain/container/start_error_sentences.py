@@ -71,7 +71,7 @@ def start_reason(error: str, code: int, port_holder: PortHolder, port_program: s
         user = f"container {holder}" if holder else "another container"
         return f"port {port_conflict['port']} of the host is in use by {user}"
     if command is not None and code == 127:
-        return f"its command {command['command']!r} is not in the image"
+        return f"its command {command['command']!r} was not found in the container"
     if command is not None and code == 126:
         return f"its command {command['command']!r} cannot be executed"
     for pattern, template in _TEMPLATES:

@@ -375,7 +375,7 @@ def port_taken_by_another_program(engine: Engine) -> None:
     run(engine, "exit", "-p", "8080:80", check=False)
 
 
-@told(rf"web could not be started {WHEN}: its command 'ngnix' is not in the image\.")
+@told(rf"web could not be started {WHEN}: its command 'ngnix' was not found in the container\.")
 def command_with_a_typing_error(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "web", "busybox", "ngnix", check=False)
 

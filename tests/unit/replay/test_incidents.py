@@ -422,7 +422,7 @@ def port_taken(incident: Incident) -> None:
     )
 
 
-@told("web could not be started at 03:00:10 UTC: its command 'ngnix' is not in the image.")
+@told("web could not be started at 03:00:10 UTC: its command 'ngnix' was not found in the container.")
 def command_with_a_typing_error(incident: Incident) -> None:
     incident.create()
     incident.start_fails(
