@@ -42,6 +42,8 @@ CRASHES = {
 }
 """Signals that the kernel sends to a program for its own errors."""
 NEAR_LIMIT = 0.9
+NEAR_CPU_LIMIT = 0.5
+"""The kernel counts whole ticks for `--ulimit cpu`, so the measured time can be well below the limit."""
 OUTPUT_LENGTH_MAX = 80
 _KERNEL_SIGNAL_CAUSES = {
     13: "it wrote to a closed pipe or socket",
@@ -260,6 +262,9 @@ def _spontaneous_ending(run: Run, exited: c.ContainerExited, formatter: Formatte
         return Ending(text=text, at=run.ended_at, failure=True, mentions=(c.ContainerOutOfMemory,))
     if signal == SIGKILL and by_child:
         text = f"{name} failed {when}: a process inside it was killed, and its program ended with exit code 137."
+    elif signal == SIGKILL and (limit_s := _reached_cpu_limit_s(run)):
+        limit = f"its limit of CPU time (--ulimit cpu={limit_s})"
+        text = f"{name} was killed {when} (exit code 137), probably by the kernel at {limit}."
     elif signal == SIGKILL and exited.signal is None:
         text = f"{name} was killed {when} (exit code 137), and not through the engine."
     elif signal == SIGKILL and run.state.host.pid_mode.startswith("container:"):
@@ -282,6 +287,14 @@ def _spontaneous_ending(run: Run, exited: c.ContainerExited, formatter: Formatte
     else:
         text = f"{name} failed {when}: its own program ended with exit code {describe_exit_code(code)}."
     return Ending(text=text, at=run.ended_at, failure=failure)
+
+
+def _reached_cpu_limit_s(run: Run) -> int:
+    """Return the hard limit of CPU time if the run may have reached it, else 0."""
+    limit_s = next((limit.hard for limit in run.state.host.ulimits or () if limit.name.lower() == "cpu"), 0)
+    used_ns = run.usage.cpu_ns if run.usage is not None else None
+    is_far_below = used_ns is not None and used_ns < NEAR_CPU_LIMIT * limit_s * SECOND_NS
+    return 0 if limit_s < 0 or is_far_below else limit_s
 
 
 def _short_of_memory(run: Run, exited: c.ContainerExited) -> bool:

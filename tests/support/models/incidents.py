@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from typing import Any
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import exec as x
@@ -97,7 +98,7 @@ class Incident:
     def create(
         self, name: str = "web", by: str = ROOT, *, policy: str = "", retries: int = 0, memory: int = 0,
         image: str = "nginx:1", networks: tuple[str, ...] = ("shop",), rm: bool = False,
-        labels: dict[str, str] | None = None, egress: str = "", tcp_port: int = 0,
+        labels: dict[str, str] | None = None, egress: str = "", tcp_port: int = 0, **host_settings: Any,
     ) -> None:  # fmt: skip
         self.ids[name] = key = f"{0xA0 + self._created:02x}" * 32
         self._created += 1
@@ -108,6 +109,7 @@ class Incident:
             network_mode=networks[0],
             port_bindings={f"{tcp_port}/tcp": (PortBinding(host_port=str(tcp_port)),)} if tcp_port else None,
             security_opt=(f"egress={egress}",) if egress else None,
+            **host_settings,
         )
         created = c.CreateContainer(
             container_id=key, at=self.now, name=name, image_id=_image_id(image), layers=(),

@@ -8,7 +8,8 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.commands import UpdateContainer
 from engine.aggregates.decider import Cause
 from engine.aggregates.network.ports import ReservePorts
-from engine.aggregates.values.container.config import RestartPolicy
+from engine.aggregates.values.container.config import RestartPolicy, Ulimit
+from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.network.endpoints import PortRequest
 from replay.log.state import StateAt
 from replay.output import tables
@@ -111,3 +112,14 @@ def test_ps_at_a_moment_lists_a_container_that_waits_for_its_restart() -> None:
         incident.exit(1, name)
     state = StateAt({CONTAINER.name: CONTAINER}).advance(incident.memory.log)
     assert [row[-1] for row in tables.containers(state, incident.now, all_=False).rows] == ["web"]
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "cause"),
+    [(10, "probably by the kernel"), (3600, "A process on the host"), (-1, "A process on the host")],
+)
+def test_a_kill_at_the_limit_of_cpu_time_is_not_blamed_on_the_host(limit_s: int, cause: str) -> None:
+    incident = Incident()
+    incident.run(ulimits=(Ulimit(name="cpu", soft=limit_s, hard=limit_s),))
+    incident.exit(137, signal=9, usage=Usage(cpu_ns=9 * 10**9))
+    assert cause in incident.why().verdict
