@@ -122,7 +122,7 @@ def _own_sentence(event: Event) -> str:
         case c.ContainerKillOverdue():
             return f"still running after SIGKILL: {event.blocked}"
         case c.ContainerOutOfMemory():
-            return "out of memory: the kernel killed a process in it"
+            return "a process in it ran out of memory"
         case c.ContainerCheckpointed():
             return f"saved as checkpoint {event.checkpoint.name}"
         case c.ContainerUpdateRequested():

@@ -13,6 +13,7 @@ import msgspec
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system.daemon import SURVIVORS_ACTOR, TEARDOWN_ACTOR
+from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.health import EXACT_STREAK_MAX
 from engine.aggregates.values.container.security import time_limit_ns
 from engine.lib.clock import SECOND_NS
@@ -302,11 +303,23 @@ def _short_of_memory(run: Run, exited: c.ContainerExited) -> bool:
     if not exited.oom_killed or exited.exit_code == 0:
         return False
     shortage = run.last(c.ContainerOutOfMemory)
+    if shortage is not None and _waits_for_memory(run.state.host):
+        return False
     # While no engine runs, a further kill for lack of memory has no event.
     was_unseen = run.exit is not None and run.exit.time_ns - exited.at > SECOND_NS
     if shortage is None or (was_unseen and exited.exit_code == 128 + SIGKILL):
         return True
     return exited.at - shortage.time_ns <= OOM_WINDOW_NS
+
+
+def _waits_for_memory(host: HostConfig) -> bool:
+    """Return whether a process at the memory limit waits instead of being killed, which only cgroup v1 offers."""
+    return bool(host.oom_kill_disable and host.memory)
+
+
+def shortage_verb(host: HostConfig) -> str:
+    """Say what the kernel did to a process that ran out of memory."""
+    return "suspended" if _waits_for_memory(host) else "killed"
 
 
 def _out_of_memory(run: Run, exited: c.ContainerExited, formatter: Formatter, *, killed: bool) -> str:

@@ -21,7 +21,7 @@ from engine.aggregates.system import daemon
 from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved, name_key
 from engine.aggregates.values.container.config import ContainerConfig, Resources, RestartPolicy
 from engine.lib.clock import SECOND_NS
-from replay.explain.container.exit_sentences import quoted_last_line, size
+from replay.explain.container.exit_sentences import quoted_last_line, shortage_verb, size
 from replay.explain.container.held_ports import held_ports
 from replay.explain.container.runs import RECORDED_WITHIN_NS, ContainerHistory, end_request, history_of
 from replay.explain.container.state_sentences import Verdict
@@ -153,7 +153,8 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
         case c.ContainerDnsUpdated():
             yield Change(recorded.time_ns, sentence(recorded), 1)
         case c.ContainerOutOfMemory():
-            yield Change(recorded.time_ns, "the kernel killed a process in it for lack of memory", 0)
+            verb = shortage_verb(history.state.host)
+            yield Change(recorded.time_ns, f"the kernel {verb} a process in it for lack of memory", 0)
         case c.ContainerRenamed() if docker_id_in(event.old_name):
             yield Change(recorded.time_ns, f"{who} imported it from Docker", 3)
         case c.ContainerRenamed():

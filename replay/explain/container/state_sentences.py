@@ -13,7 +13,15 @@ from engine.aggregates.container import events as c
 from engine.aggregates.container.automatic import earlier_unhealthy_restarts, failing_since
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Event, Recorded
-from replay.explain.container.exit_sentences import Ending, Formatter, ending, last_health_check, network_owner, size
+from replay.explain.container.exit_sentences import (
+    Ending,
+    Formatter,
+    ending,
+    last_health_check,
+    network_owner,
+    shortage_verb,
+    size,
+)
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import ContainerHistory, Run, disconnections, end_request, unhealthy_since
 from replay.output.dependency_sentences import names
@@ -199,7 +207,7 @@ def _running(
     shortage = run.last(c.ContainerOutOfMemory)
     if shortage is not None:
         when = formatter.times.at(shortage.time_ns)
-        troubles.append((shortage, f"the kernel killed {_killed(history, shortage)} {when}"))
+        troubles.append((shortage, f"the kernel {shortage_verb(state.host)} {_killed(history, shortage)} {when}"))
     stop = run.last(c.ContainerStopRequested)
     if stop is not None and is_person(stop.cause.actor):
         troubles.append((stop, f"{person(stop.cause.actor)} asked it to stop {formatter.times.at(stop.time_ns)}"))

@@ -19,7 +19,7 @@ from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
-from replay.explain.container.exit_sentences import Formatter, ending, last_health_check, went_down
+from replay.explain.container.exit_sentences import Formatter, ending, last_health_check, shortage_verb, went_down
 from replay.explain.container.host_events import host_events_among
 from replay.explain.container.orchestrated import name_in_sentences, series_of, slot_of
 from replay.explain.container.runs import (
@@ -166,7 +166,8 @@ def _past_troubles(history: ContainerHistory, first: int, explained: set[int]) -
         times = LocalTime(recorded.time_ns, yesterday=False)
         if isinstance(recorded.event, c.ContainerOutOfMemory):
             since = recorded
-            text = f"The kernel killed a process in {name} for lack of memory {times.at(since.time_ns)}."
+            verb = shortage_verb(run.state.host)
+            text = f"The kernel {verb} a process in {name} for lack of memory {times.at(since.time_ns)}."
         else:
             until_then = replace(run, events=run.events[: run.events.index(recorded) + 1])
             since = unhealthy_since(until_then) or recorded

@@ -14,6 +14,7 @@ from engine.aggregates.values.network.endpoints import PortRequest
 from replay.log.state import StateAt
 from replay.output import tables
 from tests.support.models.incidents import ROOT, Incident
+from tests.support.parts.explanations import told
 
 
 @pytest.mark.parametrize(("address", "protocol"), [("127.0.0.2", "tcp"), ("127.0.0.1", "udp")])
@@ -123,3 +124,18 @@ def test_a_kill_at_the_limit_of_cpu_time_is_not_blamed_on_the_host(limit_s: int,
     incident.run(ulimits=(Ulimit(name="cpu", soft=limit_s, hard=limit_s),))
     incident.exit(137, signal=9, usage=Usage(cpu_ns=9 * 10**9))
     assert cause in incident.why().verdict
+
+
+def test_no_kill_is_reported_if_the_oom_killer_is_disabled() -> None:
+    incident = Incident()
+    incident.run(memory=16 << 20, oom_kill_disable=True)
+    incident.short_of_memory()
+    assert "the kernel suspended a process in it for lack of memory" in incident.why().verdict
+    incident.stop(ROOT, timeout_s=1)
+    incident.short_of_memory(2)
+    incident.exit(137, signal=9, oom=True)
+    assert incident.why().verdict.startswith("root stopped web")
+    assert {change.text for change in incident.why().before} == {
+        "the kernel suspended a process in it for lack of memory"
+    }
+    assert told(incident) == ["The kernel suspended a process in web for lack of memory at 03:01:10 UTC."]
