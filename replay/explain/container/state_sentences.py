@@ -137,14 +137,16 @@ def earlier_restarts(history: ContainerHistory) -> tuple[Run, ...]:
 
 
 def _restart_summary(restarts: tuple[Run, ...]) -> str:
-    """Describe several restarts in one sentence."""
+    """Describe several restarts, and the failed starts among them."""
     first = restarts[0].restart
     last = restarts[-1].restart
     assert first is not None, "restarts are runs that were followed by one"
     assert last is not None, "restarts are runs that were followed by one"
     if failed := [run.failed_start for run in restarts if run.failed_start is not None]:
         span = duration(failed[-1].time_ns - failed[0].time_ns)
-        return f"Its start had failed {len(failed)} times in {span}." if len(failed) > 1 else "One start had failed."
+        text = f"Its start had failed {len(failed)} times in {span}." if len(failed) > 1 else "One start had failed."
+        exits = tuple(run for run in restarts if run.failed_start is None)
+        return f"{_restart_summary(exits)} {text}" if len(exits) > 1 else text
     codes = sorted({run.exited.exit_code for run in restarts if run.exited is not None})
     how = f" after exit code {describe_exit_code(codes[0])}" if len(codes) == 1 else ""
     if len(restarts) == 1:

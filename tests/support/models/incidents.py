@@ -255,11 +255,15 @@ class Incident:
         self._tell("reactor:lifecycle", c.ReportStopOverdue(container_id=self.ids[name], run=run, at=self.now))
         self.exit(137, name, signal=9)
 
-    def start_fails(self, error: str, code: int = 128, by: str = ROOT, name: str = "web") -> None:
+    def start_fails(
+        self, error: str, code: int = 128, by: str = ROOT, name: str = "web", *, transient: bool = False
+    ) -> None:
         key = self.ids[name]
         self._tell(by, c.StartContainer(container_id=key, at=self.now))
         run = self._state(name).run
-        failed = c.ReportStartFailed(container_id=key, run=run, at=self.now, error=error, exit_code=code)
+        failed = c.ReportStartFailed(
+            container_id=key, run=run, at=self.now, error=error, exit_code=code, transient=transient
+        )
         self._tell("reactor:lifecycle", failed)
 
     def restarted_by_policy(self, name: str = "web", *, delay_s: float = 0.1) -> None:

@@ -139,3 +139,16 @@ def test_no_kill_is_reported_if_the_oom_killer_is_disabled() -> None:
         "the kernel suspended a process in it for lack of memory"
     }
     assert told(incident) == ["The kernel suspended a process in web for lack of memory at 03:01:10 UTC."]
+
+
+def test_a_failed_start_does_not_hide_the_crashes_of_a_loop() -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    for _ in range(3):
+        incident.exit(1)
+        incident.restarted_by_policy()
+    incident.exit(1)
+    incident.start_fails("bind source path does not exist: /srv", by="reactor:restart", transient=True)
+    incident.restarted_by_policy()
+    assert "restarted 4 times" in incident.why().verdict
+    assert "One start had failed." in incident.why().verdict
