@@ -186,8 +186,10 @@ class TaskExplainer:
         desired_count = len(healthy_slots | {each.slot for each in wanted}) if mode.is_global else mode.slots
         lacks_tasks = len(healthy_slots) < desired_count
 
-        # Of each slot the newest task with an error, because its successor only waits.
-        by_relevance = sorted(tasks, key=lambda each: (bool(each.seen.error), each.serial))
+        # Of each slot the newest task with an error, because its successor only waits. An error from before the
+        # latest update says nothing about the present version.
+        since = state.update.started_at if state.update else 0
+        by_relevance = sorted(tasks, key=lambda each: (bool(each.seen.error) and each.seen_at >= since, each.serial))
         task_by_slot = {each.slot: each for each in by_relevance}
         troubles = []
         if lacks_tasks:

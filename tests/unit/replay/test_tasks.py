@@ -105,3 +105,36 @@ def test_sql_has_the_tasks_of_the_swarm_beside_a_manager(replay: Replay) -> None
     on_this_host = replay.json("sql", "select distinct node from tasks join containers c on c.id = container_id")
     assert on_this_host == [{"node": "host1"}]
     assert replay.json("sql", "pragma foreign_key_check") == []
+
+
+def test_a_stuck_update_is_not_explained_by_the_error_of_the_former_version(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def story(swarm: Swarm) -> None:
+        await swarm.init(1, 0)
+        await swarm.wait_until_settled()
+        crashing = {"Args": ["act", "1", "3", "143", "0"]}
+        never_ready = {"Healthcheck": {"Test": ["CMD", "true"], "Interval": 3600 * 10**9}}
+        for path, container in (("/services/create", crashing), ("/services/web/update?version=1", never_ready)):
+            spec = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": IMAGE, **container}}}
+            await must(swarm.hosts[0], "POST", path, spec)
+            await trio.sleep(10)
+
+    replay = Replay(play(tmp_path, 1, story).hosts[0].disk, {}, capsys)
+    assert "has been starting" in replay.json("why", "web")["verdict"]
+
+
+def test_a_new_label_does_not_hide_the_error_of_an_older_task(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def story(swarm: Swarm) -> None:
+        await swarm.init(1, 0)
+        await swarm.wait_until_settled()
+        container = {"Image": IMAGE, "Args": ["act", "15", "3", "143", "0"]}
+        spec = {"Name": "web", "TaskTemplate": {"ContainerSpec": container, "RestartPolicy": {"Delay": 60 * 10**9}}}
+        for path, labels in (("/services/create", {}), ("/services/web/update?version=1", {"team": "shop"})):
+            await must(swarm.hosts[0], "POST", path, {**spec, "Labels": labels})
+            await trio.sleep(10)
+
+    replay = Replay(play(tmp_path, 1, story).hosts[0].disk, {}, capsys)
+    assert "non-zero exit (3)" in replay.json("why", "web")["verdict"]
