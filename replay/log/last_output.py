@@ -59,7 +59,8 @@ def last_output(
         lines += [
             line.log.rstrip() for line in decode(_tail(path)) if earliest <= line.time <= latest and line.log.strip()
         ]
-    newest = list(dict.fromkeys(text[:LENGTH_MAX] for text in reversed(lines)))[:count]
+    # A progress bar overwrites its line again and again, so only the last text counts.
+    newest = list(dict.fromkeys(text.rpartition("\r")[2][:LENGTH_MAX] for text in reversed(lines)))[:count]
     return tuple(reversed(newest))
 
 

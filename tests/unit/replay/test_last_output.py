@@ -65,3 +65,8 @@ def test_an_impossible_timestamp_raises_no_error(tmp_path: Path, message: bytes)
     size = struct.pack(">I", len(message))
     state = written(tmp_path, "local", size + message + size)
     assert last_output(tmp_path, state, until_ns=1, count=3) == ()
+
+
+def test_a_progress_bar_does_not_hide_the_error_that_follows_it(tmp_path: Path) -> None:
+    state = written(tmp_path, "local", entry(b"10%\r20%\rno space left\r", 1))
+    assert last_output(tmp_path, state, until_ns=5, count=3) == ("no space left",)
