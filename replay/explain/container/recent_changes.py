@@ -28,7 +28,7 @@ from replay.explain.container.state_sentences import Verdict
 from replay.explain.explanation import CHANGES_MAX, Change
 from replay.log.names import container_name
 from replay.log.reader import Log
-from replay.output.event_sentences import describe_exit_code, sentence
+from replay.output.event_sentences import describe_exit_code, sentence, signal_name
 from replay.output.people import is_person, person
 
 WINDOW_NS = 600 * SECOND_NS
@@ -53,6 +53,7 @@ def recent_changes(
     changes = [
         *_replacement(log, history, verdict),
         *_address_changes(history, network_name),
+        *_signals(history, verdict),
         *held_ports(log, history),
         *_changes_before(log, history, verdict, network_name),
     ]
@@ -71,6 +72,17 @@ def recent_changes(
         changes = [change for change in changes if change.time_ns <= verdict.at]  # it ended while no engine ran
     chosen = sorted(changes, key=lambda change: (change.weight, -change.time_ns))[:CHANGES_MAX]
     return tuple(sorted(chosen, key=lambda change: change.time_ns))
+
+
+def _signals(history: ContainerHistory, verdict: Verdict) -> Iterator[Change]:
+    """Yield the latest signal of each of the last two runs, unless it counts as the cause of the run's end."""
+    for run in history.runs[-2:]:
+        sent = run.last(c.ContainerKillRequested)
+        if sent is None or sent.time_ns < verdict.at - WINDOW_NS or sent is end_request(run):
+            continue
+        assert isinstance(sent.event, c.ContainerKillRequested)
+        if not sent.event.ends:
+            yield Change(sent.time_ns, f"{person(sent.cause.actor)} sent it {signal_name(sent.event.signal)}", 1)
 
 
 def _address_changes(history: ContainerHistory, network_name: NetworkName) -> Iterator[Change]:

@@ -152,3 +152,14 @@ def test_a_failed_start_does_not_hide_the_crashes_of_a_loop() -> None:
     incident.restarted_by_policy()
     assert "restarted 4 times" in incident.why().verdict
     assert "One start had failed." in incident.why().verdict
+
+
+@pytest.mark.parametrize(("exit_after_s", "is_listed"), [(None, True), (5, True), (0, False), (3600, False)])
+def test_a_recent_signal_is_listed_unless_the_verdict_names_it(exit_after_s: int | None, is_listed: bool) -> None:
+    incident = Incident()
+    incident.run()
+    incident.kill(ROOT, signal=1)
+    if exit_after_s is not None:
+        incident.wait(exit_after_s)
+        incident.exit(1)
+    assert [change.text for change in incident.why().before] == (["root sent it SIGHUP"] if is_listed else [])
