@@ -144,6 +144,21 @@ def test_a_migration_disables_the_rules_that_a_stopped_docker_has_left(site: Sit
     assert site.paths() == {**WORKING, "outgoing": False}
 
 
+def test_a_saved_rule_of_docker_that_opens_a_port_of_a_container_is_reported(site: Site) -> None:
+    start(site)
+    site.run("""
+        iptables -N DOCKER; iptables -t nat -N DOCKER; iptables -t nat -A PREROUTING -j DOCKER
+        iptables -t nat -A DOCKER -p tcp --dport 8082 -j DNAT --to-destination 172.31.0.2:81
+        iptables -t nat -A DOCKER -p tcp --dport 8081 -j DNAT --to-destination 172.30.0.80:81
+    """)
+    site.host.wait_for(lambda: connects(site.outside, HOST_ADDRESS, 8081))
+    (warning,) = site.host.wait_for(site.firewall_warnings)
+    assert "172.30.0.80" in warning, "the first rule could be one of a Docker that runs beside the engine"
+    site.run(warning.partition("run: ")[2])
+    assert not connects(site.outside, HOST_ADDRESS, 8081)
+    site.host.wait_for(lambda: not site.firewall_warnings())
+
+
 def test_published_ports_can_be_left_to_ufw(site: Site) -> None:
     config = site.host.root / "daemon.json"
     config.write_text('{"filter-published-ports": true}')

@@ -70,17 +70,20 @@ class HostFirewall:
         self._tell_firewalld(firewalld.Firewalld.delete_zone)
 
     def inspect(self, networks: Sequence[BridgeRules]) -> list[Difference]:
-        """Return what keeps the packets of these networks from passing."""
+        """Return what keeps the packets of these networks from passing, or diverts others to them."""
         if not self._families:
             return []
         differences = []
         managed: set[tuple[str, str]] = set()
+        subnets = [subnet for network in networks if not network.internal for subnet in network.subnets]
         for program, table in self._iptables():
             if iptables.plan_installation(table):
                 subject = f"{program} {iptables.CHAIN}"
                 differences.append(Difference(kind=IPTABLES_CHAIN, deviation=Deviation.MISSING, subject=subject))
             elif rule := iptables.blocking_rule(table):
                 differences.append(_blocked(program, rule))
+            elif address := iptables.docker_target(program, table, subnets):
+                differences.append(_diverted(program, address))
             elif chain := self._overruled_chain(program, table, networks):
                 differences.append(_overruled(program, chain))
         if firewalld.TABLE in self._tables():
@@ -162,6 +165,16 @@ def _blocked(program: str, rule: str) -> Difference:
     message = "a rule above the engine's drops the packets of containers"
     remedy = f"To move it to the end, run: {program} -D {rule}; {program} -A {rule}"
     subject = f"{program} FORWARD"
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, details=message, remedy=remedy)
+
+
+def _diverted(program: str, address: str) -> Difference:
+    message = f"a rule of Docker opens a port of {address}, which is in one of this engine's networks"
+    remedy = (
+        "If Docker no longer runs, delete its rules from the saved ones, as in /etc/iptables, "
+        f"and run: {program} -t nat -F DOCKER"
+    )
+    subject = f"{program} DOCKER"
     return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, details=message, remedy=remedy)
 
 

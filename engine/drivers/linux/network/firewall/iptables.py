@@ -11,6 +11,7 @@ the host's own programs, because only those know the format that ufw and Docker 
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from pathlib import Path
 
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK
 from engine.lib.errors import DriverError
+from engine.lib.gocompat import regexp
 
 CHAIN = "ISHMAEL-FORWARD"
 USER_CHAIN = "DOCKER-USER"
@@ -26,6 +28,7 @@ _JUMP, _USER_JUMP = f"FORWARD -j {CHAIN}", f"FORWARD -j {USER_CHAIN}"
 _DOCKER_BRIDGES = ("docker0", "docker_gwbridge", "br-+")
 _ROUTING_CHAINS = ("CNI-FORWARD", "KUBE-FORWARD", "LIBVIRT_FWO")
 """The chains in which CNI plugins (and so Nomad), Kubernetes and libvirt accept the packets of their own networks."""
+_DNAT_TARGET = regexp.compile(r"--to-destination \[?([0-9a-f.:]+)\]?:\d+")
 _TIMEOUT_S = 10
 
 
@@ -97,6 +100,22 @@ def routing_chain(table: Sequence[str], bridges: Collection[str]) -> str:
         accepts_interface = chain == "FORWARD" and "-i" in words and words[-2:] == ["-j", "ACCEPT"]
         if accepts_interface and not any(word in bridges or word.startswith(("docker", "br-")) for word in words):
             return chain
+    return ""
+
+
+def docker_target(program: str, table: Sequence[str], subnets: Collection[str]) -> str:
+    """Return an address in these subnets to which a rule of Docker forwards a port; or "".
+
+    Saved rules often include Docker's. That goes unnoticed as long as dockerd replaces them at each start.
+    """
+    if "-N DOCKER" not in table:
+        return ""
+    networks = [ipaddress.ip_network(subnet, strict=False) for subnet in subnets]
+    with contextlib.suppress(DriverError, ValueError):  # The chain is missing, or has a rule that is not Docker's.
+        for match in _DNAT_TARGET.finditer(run([program, "--wait", "-t", "nat", "-S", "DOCKER"])):
+            address = ipaddress.ip_address(match[1])
+            if any(address in network for network in networks):
+                return str(address)
     return ""
 
 
