@@ -159,6 +159,17 @@ def test_a_saved_rule_of_docker_that_opens_a_port_of_a_container_is_reported(sit
     site.host.wait_for(lambda: not site.firewall_warnings())
 
 
+@pytest.mark.parametrize("header", ["flush ruleset\n", ""], ids=["replaced", "added"])
+def test_iptables_works_after_nft_has_loaded_a_saved_ruleset(site: Site, header: str) -> None:
+    start(site)
+    saved = site.host.root / "nftables.conf"
+    saved.write_text(header + site.run("nft list ruleset"))
+    site.run(f"nft -f {saved}; iptables -P FORWARD DROP")
+    site.host.wait_for(lambda: "COMMIT" in site.run("iptables-save -t filter || true"))
+    site.run("iptables -F FORWARD")
+    site.wait_until_working()
+
+
 def test_published_ports_can_be_left_to_ufw(site: Site) -> None:
     config = site.host.root / "daemon.json"
     config.write_text('{"filter-published-ports": true}')

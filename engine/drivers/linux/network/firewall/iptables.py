@@ -51,11 +51,19 @@ def has_legacy_table(family: str) -> bool:
 
 
 def read(program: str) -> list[str] | None:
-    """Return the filter table as `iptables -S` prints it, or None if the kernel does not support the program."""
-    try:
-        return run([program, "--wait", "-S"]).splitlines()
-    except DriverError:
-        return None
+    """Return the filter table as `iptables -S` prints it, or None if the program cannot read it.
+
+    Once nft has saved and loaded the engine's rules, iptables fails at the first of them. The listing before their
+    chain is returned. It has the names of all chains and the jumps, so `plan_installation` replaces just these rules.
+    """
+    with contextlib.suppress(DriverError):
+        result = _execute([program, "--wait", "-S"])
+        table = result.stdout.splitlines()
+        if not result.returncode:
+            return table
+        if f"-A {_JUMP}" in table and _execute([program, "--wait", "-S", CHAIN]).returncode:
+            return [line for line in table if not line.startswith(f"-A {CHAIN} ")]
+    return None
 
 
 def write(program: str, commands: Sequence[str]) -> None:
@@ -138,15 +146,19 @@ def run(command: Sequence[str], standard_input: str = "") -> str:
     Raises:
         DriverError: It is missing, has failed, or has taken too long.
     """
+    result = _execute(command, standard_input)
+    if result.returncode:
+        raise DriverError(command[0], f"{command[0]} has failed: {' '.join(result.stderr.split())}")
+    return result.stdout
+
+
+def _execute(command: Sequence[str], standard_input: str = "") -> subprocess.CompletedProcess[str]:
     try:
-        result = subprocess.run(
+        return subprocess.run(
             command, input=standard_input, capture_output=True, errors="replace", timeout=_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise DriverError(command[0], f"cannot run {command[0]}: {error}") from error
-    if result.returncode:
-        raise DriverError(command[0], f"{command[0]} has failed: {' '.join(result.stderr.split())}")
-    return result.stdout
 
 
 def _rules(*, has_docker: bool) -> list[str]:
