@@ -6,6 +6,8 @@ import contextlib
 import os
 import subprocess
 import sys
+import time
+import timeit
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -106,6 +108,17 @@ def test_a_missing_part_of_nftables_is_named_in_one_sentence(nft: Nftables, monk
         "this kernel has no masks in nftables: load the module nft_masks, or use a kernel with CONFIG_MASKS"
     )
     assert nft.tables() == []
+
+
+@pytest.mark.root
+def test_tables_are_listed_without_reading_the_ban_lists_in_them(nft: Nftables) -> None:
+    addresses = ", ".join(f"10.0.{index // 256}.{index % 256}" for index in range(10_000))
+    nft.apply(f"table inet bans {{ set banned {{ type ipv4_addr; elements = {{ {addresses} }}; }}; }}")
+    nft.apply("add table arp other")
+    assert nft.tables() == [("inet", "bans"), ("arp", "other")]
+    tables_s = min(timeit.repeat(nft.tables, timer=time.thread_time, number=1))
+    set_s = timeit.timeit(lambda: nft.listing("list set inet bans banned"), timer=time.thread_time, number=1)
+    assert tables_s < set_s / 10
 
 
 @pytest.mark.root

@@ -22,13 +22,13 @@ from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from engine.drivers.linux.network.firewall.ruleset import TABLE
 from engine.drivers.linux.network.netlink import transport
+from engine.drivers.linux.network.netlink.nftables import AnyObject
 
 BATCH_S = 0.25
 """How long changes are collected. It also lets the engine learn that a container whose veth is gone has ended."""
 _MESSAGES_MAX = 4096
 _DATAGRAMS_MAX = 32
 """The datagrams read in one turn of the event loop, which a program that keeps changing the firewall must not stall."""
-_FAMILIES = {1: "inet", 2: "ip", 5: "netdev", 7: "bridge", 10: "ip6"}
 _NEW_GENERATION, _NEW_ELEMENT, _DELETE_ELEMENT = (
     NFNL_SUBSYS_NFTABLES << 8 | kind
     for kind in (nftsocket.NFT_MSG_NEWGEN, nftsocket.NFT_MSG_NEWSETELEM, nftsocket.NFT_MSG_DELSETELEM)
@@ -55,12 +55,6 @@ class _Other(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
 class _Route(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
     fields = rtmsg.fields
     nla_map = ((1, "RTA_DST", "ip4addr"), (4, "RTA_OIF", "uint32"))
-
-
-class _Change(nfgen_msg):  # type: ignore[misc]  # pyroute2 has no types
-    """A change of any object of nftables. The first attribute is always the name of its table."""
-
-    nla_map = ((1, "TABLE", "asciiz"),)
 
 
 class _Generation(nfgen_msg):  # type: ignore[misc]  # pyroute2 has no types
@@ -95,7 +89,7 @@ class Monitor:
         }
         self._route_decoder = _Decoder(classes | dict.fromkeys((rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR), _Address), _Other)
         self._netfilter = transport.subscribe(transport.NETFILTER, 1 << (NFNLGRP_NFTABLES - 1))
-        self._netfilter_decoder = _Decoder({_NEW_GENERATION: _Generation}, _Change)
+        self._netfilter_decoder = _Decoder({_NEW_GENERATION: _Generation}, AnyObject)
         self._transaction: set[tuple[str, str]] = set()
         self._damaged_links: dict[int, nlmsg] = {}
         """The last notification of each, by index."""
@@ -169,11 +163,11 @@ class Monitor:
         """Return whether another program has made a change. The last message of a transaction names its thread."""
         is_changed = False
         for message in await _read(self._netfilter, self._netfilter_decoder):
-            if isinstance(message, _Change):
-                table = str(message.get_attr("TABLE"))
+            if isinstance(message, AnyObject):
+                family, table = message.table()
                 # Ban lists change the elements of their sets all the time.
                 if table.startswith(TABLE) or message["header"]["type"] not in (_NEW_ELEMENT, _DELETE_ELEMENT):
-                    self._transaction.add((_FAMILIES.get(message["nfgen_family"], ""), table))
+                    self._transaction.add((family, table))
                 continue
             tables, self._transaction = self._transaction, set()
             if tables and message.get_attr("NFTA_GEN_PROC_NAME") != self._own_thread:

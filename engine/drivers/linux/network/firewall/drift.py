@@ -46,9 +46,7 @@ Tables = Mapping[tuple[str, str], NftObject]
 def read(nft: Nftables, families: Sequence[str]) -> Tables:
     """Return the objects of the engine's tables in the context's namespace, by (family, name)."""
     objects: dict[tuple[str, str], NftObject] = {}
-    tables = {
-        (item["table"]["family"], item["table"]["name"]) for item in nft.listing("list tables") if "table" in item
-    }
+    tables = nft.tables()
     for family in families:
         if (family, TABLE) not in tables:
             continue

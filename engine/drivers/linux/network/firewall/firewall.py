@@ -232,8 +232,7 @@ class NftablesFirewall:
         return [veth for veth, engine_id in owners if engine_id == self._engine_id]
 
     def _has_linkers(self) -> bool:
-        tables = self._nft.listing("list tables bridge")
-        return any(item.get("table", {}).get("name") == ruleset.TABLE for item in tables)
+        return ("bridge", ruleset.TABLE) in self._nft.tables()
 
     def publish(self, publications: Sequence[Publication]) -> None:
         assert_free = partial(self._assert_free, publications)

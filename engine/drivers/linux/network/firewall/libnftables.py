@@ -1,6 +1,6 @@
 """libnftables through ctypes: rulesets as text, listings as JSON.
 
-Owns: finding the library, and one context (with a netlink socket in the namespace of the creating thread). Does not
+Owns: finding the library, and one context (with netlink sockets in the namespace of the creating thread). Does not
 know: the rules (ruleset.py). Not for the start of a container, because published_ports.py is fifty times faster.
 """
 
@@ -12,6 +12,7 @@ import json
 from typing import Any
 
 from engine.drivers.linux.network.firewall import kernel_features
+from engine.drivers.linux.network.netlink import nftables, transport
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
 
@@ -25,6 +26,7 @@ class Nftables:
 
     def __init__(self) -> None:
         self._library = _load()
+        self._netfilter = transport.open_socket(transport.NETFILTER)
         self._context = self._library.nft_ctx_new(0)
         self._library.nft_ctx_buffer_output(self._context)
         self._library.nft_ctx_buffer_error(self._context)
@@ -33,6 +35,7 @@ class Nftables:
         if self._context:
             self._library.nft_ctx_free(self._context)
             self._context = None
+            self._netfilter.close()
 
     def apply(self, commands: str) -> None:
         """Execute nft commands as one transaction.
@@ -52,7 +55,7 @@ class Nftables:
         Raises:
             DriverError: NOT_IMPLEMENTED, with the part that is missing. Another kind if nftables cannot be used at all.
         """
-        self._run("list tables")
+        self.tables()
         if feature := kernel_features.find_missing(commands, self._is_accepted):
             raise DriverError("nft", feature.complaint, kind=ErrorKind.NOT_IMPLEMENTED)
 
@@ -72,9 +75,15 @@ class Nftables:
         return objects
 
     def tables(self) -> list[tuple[str, str]]:
-        """Return the family and the name of each table."""
-        listed = (item["table"] for item in self.listing("list tables") if "table" in item)
-        return [(table["family"], table["name"]) for table in listed]
+        """Return the family and the name of each table.
+
+        For `list tables`, the library reads the elements of all sets, which takes a second beside a large ban list.
+        """
+        self._assert_open()
+        try:
+            return nftables.tables(self._netfilter)
+        except OSError as error:
+            raise DriverError("nft", f"cannot list the tables of nftables: {error.strerror}") from error
 
     def rules(self, family: str, table: str) -> dict[str, list[str]]:
         """Return the rules of a table by chain, in nft's notation and in order."""
@@ -83,9 +92,12 @@ class Nftables:
             for chain, body in (chain.groups() for chain in _CHAIN.finditer(self._run(f"list table {family} {table}")))
         }
 
-    def _run(self, commands: str, output_flags: int = 0) -> str:
+    def _assert_open(self) -> None:
         if not self._context:  # The library would end the process with a segmentation fault.
             raise DriverError("nft", "the connection to nftables is closed", kind=ErrorKind.UNAVAILABLE)
+
+    def _run(self, commands: str, output_flags: int = 0) -> str:
+        self._assert_open()
         self._library.nft_ctx_output_set_flags(self._context, output_flags)
         failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
         output = self._library.nft_ctx_get_output_buffer(self._context) or b""

@@ -1,4 +1,4 @@
-"""Requests for nftables as netlink messages, for the rules inside a container's namespace.
+"""Requests for nftables as netlink messages: the list of tables, and the rules inside a container's namespace.
 
 libnftables must not be used there. It reads the namespace's objects before each change, accepts messages from any
 sender, and ends the process on one that it does not understand. A container with NET_ADMIN controls both.
@@ -8,11 +8,12 @@ All expressions work on the first register. Source: linux/netfilter/nf_tables.h.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from pyroute2.netlink import NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, nlmsg
-from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nftsocket
+from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg, nftsocket
 from pyroute2.netlink.nfnetlink.nftsocket import Cmp, Regs
 from pyroute2.nftables.expressions import genex
 
@@ -24,6 +25,16 @@ Rule = Sequence[Nested]
 REGISTER = Regs.NFT_REG_1
 NETWORK_HEADER, TRANSPORT_HEADER = 1, 2
 DNAT, JUMP, GOTO = 1, -3, -4
+_FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
+
+
+class AnyObject(nfgen_msg):  # type: ignore[misc]  # pyroute2 has no types
+    """A message about any object of nftables. The first attribute is always the name of its table."""
+
+    nla_map = ((1, "TABLE", "asciiz"),)
+
+    def table(self) -> tuple[str, str]:
+        return _FAMILIES.get(self["nfgen_family"], ""), str(self.get_attr("TABLE"))
 
 
 class NatHook(NamedTuple):
@@ -71,6 +82,12 @@ class Table(NamedTuple):
         message["nfgen_family"] = self.family
         message["attrs"] = [(message.prefix + name.upper(), value) for name, value in attributes.items()]
         return transport.encoded(message, NFNL_SUBSYS_NFTABLES << 8 | kind, flags)
+
+
+def tables(netfilter: socket.socket) -> list[tuple[str, str]]:
+    """Return the family and the name of each table. Raises NetlinkError."""
+    kind = NFNL_SUBSYS_NFTABLES << 8 | nftsocket.NFT_MSG_GETTABLE
+    return [reply.table() for reply in transport.query(netfilter, AnyObject(), kind, dump=True)]
 
 
 def nested(prefix: str, /, **attributes: object) -> Nested:
