@@ -193,6 +193,13 @@ async def test_saved_rules_of_a_removed_network_do_not_block_the_repair_of_its_s
     assert await mended(world.networking, spec) == []
 
 
+async def test_saved_rules_of_a_bridge_whose_name_begins_with_a_digit_are_removed(world: World) -> None:
+    spec = await world.network(18)
+    await trio.run_process(["nft", 'add element ip ishmael home { 172.19.0.1 . "1lan" }'])
+    assert await mended(world.networking, spec)
+    assert await mended(world.networking, spec) == []
+
+
 async def test_saved_rules_of_a_former_installation_do_not_publish_a_new_container(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(spec, 2)

@@ -22,9 +22,11 @@ from engine.drivers.linux.network.firewall import ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import TABLE, USER_CHAIN, BridgeRules
 from engine.drivers.linux.network.netlink import links, transport
+from engine.lib.gocompat import regexp
 
 ELEMENT, RULE, PART, TABLE_PART = "firewall element", "firewall rule", "firewall part", "firewall table"
 _PUBLISHED = ("published_any", "published_at", "opened")
+_ADDRESS = regexp.compile(r"\d+\.\d+\.\d+\.\d+|.*:.*")
 
 
 class NftObject(msgspec.Struct, frozen=True, kw_only=True):
@@ -213,7 +215,7 @@ def _nft_notation(element: Any) -> str:
             return f"{address}/{length}"
         case {"range": [first, last]}:
             return f"{_nft_notation(first)}-{_nft_notation(last)}"
-        case str() if not element[:1].isdigit() and ":" not in element:
+        case str() if not _ADDRESS.fullmatch(element):
             return f'"{element}"'
         case _:
             return str(element)
