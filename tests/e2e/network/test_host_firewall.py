@@ -274,6 +274,7 @@ def test_the_firewall_copes_with_flushes_dockers_rules_and_hand_written_chains(s
     assert site.host.request("GET", "/health")[0] == 503
     site.run(warning.partition("run: ")[2])
     assert site.paths() == WORKING
+    assert site.run("nft list chain inet mine through").count('ifname "vx-ingress" accept') == 2, "for the routing mesh"
     site.host.wait_for(lambda: not site.firewall_warnings())
 
     site.run("iptables -I FORWARD -j DROP")

@@ -155,7 +155,8 @@ class HostFirewall:
 
 
 def _closed(chain: str) -> Difference:
-    rules = "; ".join(f"insert rule {chain} {side}group {BRIDGE_GROUP} accept" for side in ("iif", "oif"))
+    matches = (f"iifgroup {BRIDGE_GROUP}", f"oifgroup {BRIDGE_GROUP}", f"iifname {MESH_LINK}", f"oifname {MESH_LINK}")
+    rules = "; ".join(f"insert rule {chain} {match} accept" for match in matches)
     message = "it drops the packets of containers"
     remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
     return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, details=message, remedy=remedy)
