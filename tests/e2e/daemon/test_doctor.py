@@ -129,10 +129,12 @@ def test_a_bridge_gets_its_route_back_from_a_vpn_that_has_replaced_it(engine: En
     subnet = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Subnet"]
     engine.in_namespace("ip", "link", "add", "tun9", "up", "type", "bridge")
     engine.in_namespace("ip", "route", "replace", subnet, "dev", "tun9")
-    assert found(engine) == set(), "the engine leaves the VPN's route alone"
-    with repaired_unasked(engine, ("bridge route", "missing")):
-        engine.in_namespace("ip", "link", "delete", "tun9")
+    assert engine.json("/drift") == [], "the engine leaves the VPN's route alone"
+    engine.in_namespace("ip", "link", "delete", "tun9")
+    engine.wait_for(lambda: "docker0" in engine.in_namespace("ip", "route", "show", subnet).stdout)
     assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+    # A periodic check may have seen the VPN's route. Its condition lasts until the next one.
+    engine.wait_for(lambda: doctor(engine) == (0, []))
 
 
 @pytest.mark.slow
