@@ -179,7 +179,7 @@ class Images(States[ImageState]):
 
         The image's own are those with which it came first, from anybody. They stay for an id, or a name that has moved.
         """
-        index = self._index_of_name(self.lookup(text) or state, text)
+        index = self._index_of_name(self.lookup(text) or state, text) if state.indexes else None
         if index is None or index not in state.indexes:
             return state
         return state.as_in(index).with_platform_in(index)

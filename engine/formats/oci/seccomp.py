@@ -181,6 +181,8 @@ def _applies(rule: Mapping[str, Any], capabilities: frozenset[str], architecture
     """Whether a rule applies: all its includes hold, and none of its excludes."""
     includes = rule.get("includes") or {}
     excludes = rule.get("excludes") or {}
+    if not includes and not excludes:
+        return True
     if includes.get("arches") and architecture not in includes["arches"]:
         return False
     if not all(name in capabilities for name in includes.get("caps") or ()):
