@@ -204,12 +204,14 @@ class DeploymentHistory:
         containers = self._containers(scope)
         known = history.current.container_ids if history.deployments else set()
         new = [state for state in containers if state.container_id not in known]
+        if not new:
+            return
         service = hooked_service(starting.config.labels) or None
         own = [s for s in new if s.container_id == starting.container_id or service_of(s.config.labels) == service]
         old_roles = {state.roles[0] for state in containers if state.container_id in known}
         # As long as Compose has not removed what it replaces, the old version may still write its last data.
         is_replacing = any(state.roles[0] in old_roles for state in new)
-        if not new or (is_replacing and not own):
+        if is_replacing and not own:
             return
         await self._judge(scope)
         history = self.state(scope)

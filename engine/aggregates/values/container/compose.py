@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 
 from engine.aggregates.values.container.dependencies import Need
 from engine.lib.gocompat import regexp
@@ -16,7 +17,8 @@ DEPENDS_ON_LABEL = COMPOSE + "depends_on"
 HOOK_LABEL = COMPOSE + "hook"
 DEPENDS_ON_MAX = 256
 _NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
-_PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]{0,254}")
+_PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]*")
+_PROJECT_LENGTH_MAX = 255
 
 
 def is_one_off(labels: Mapping[str, str] | None) -> bool:
@@ -35,7 +37,13 @@ def project_of(labels: Mapping[str, str] | None) -> str:
     project = labels.get(PROJECT_LABEL, "")
     # Compose also labels the images that it builds, but not with a hash.
     is_service = CONFIG_HASH_LABEL in labels and not is_one_off(labels)
-    return project if is_service and _PROJECT_NAME.fullmatch(project) else ""
+    return project if is_service and len(project) <= _PROJECT_LENGTH_MAX and _is_project_name(project) else ""
+
+
+@lru_cache(maxsize=256)
+def _is_project_name(text: str) -> bool:
+    """Check a name once, because each request for one container looks at all others of its project."""
+    return _PROJECT_NAME.fullmatch(text) is not None
 
 
 def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
