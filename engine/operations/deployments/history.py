@@ -150,7 +150,8 @@ class DeploymentHistory:
     async def data_warnings(self, created: ContainerState) -> list[str]:
         """Warn of the unmarked data of a new container, and if it has the label also of that of the dependencies."""
         service = service_of(created.config.labels)
-        if not self.is_tracked(created):
+        in_scope = self._store.views.containers.of_scope(created.scope)
+        if not any(map(wants_data, (created, *in_scope))) or not self.is_tracked(created):
             return []
         others = (state for state in self._containers(created.scope) if service_of(state.config.labels) != service)
         mounts = await self.unmarked([created, *others])

@@ -101,9 +101,10 @@ class VolumeMounts:
 
     async def wait_for_release(self, state: ContainerState) -> None:
         """Wait until the volumes whose last user was this container are unmounted, but at most RELEASE_S."""
-        with trio.move_on_after(RELEASE_S):
-            for name in self.needing_mount(state):
-                if name in self._next_release and not self._is_used(name):
+        deadline = trio.current_time() + RELEASE_S
+        for name in self.needing_mount(state):
+            if name in self._next_release and not self._is_used(name):
+                with trio.move_on_at(deadline):
                     await self._next_release[name].wait()
 
     async def release_all(self) -> None:
