@@ -172,8 +172,11 @@ def test_a_refused_attach_reports_the_reason(engine: Engine) -> None:
     status, body = engine.request("POST", "/containers/one/attach?stream=1")
     assert (status, body.decode()) == (409, f"{message}\r\n")
     engine.cli("run", "-d", "--restart", "always", "--name", "loop", "busybox", "false")
-    engine.wait_for(lambda: engine.json("/containers/loop/json")["State"]["Status"] == "restarting")
-    status, body = engine.request("POST", "/containers/loop/attach?stream=1")
-    if engine.json("/containers/loop/json")["State"]["Status"] == "restarting":
-        assert (status, b"is restarting, wait until the container is running" in body) == (409, True)
+
+    def is_refused() -> bool:
+        """An attach that meets one of the short runs succeeds, and ends with that run."""
+        status, body = engine.request("POST", "/containers/loop/attach?stream=1")
+        return status == 409 and b"is restarting, wait until the container is running" in body
+
+    engine.wait_for(is_refused)
     assert engine.request("POST", "/containers/nobody/attach?stream=1")[0] == 404
