@@ -41,9 +41,10 @@ def follow_refusal(host: SystemdHost, output: str) -> str:
         host.out(found[1])
         configure(host, "data-root", found[2])
         host.out(found[3])
-    elif found := re.search(r"make (\S+) a link to a new folder there, such as (\S+)\. ", output):
-        link, folder = found.groups()
-        host.out(f"systemctl stop ishmael; mkdir -p {link}; mv {link} {folder}; ln -sr {folder} {link}")
+    elif found := re.search(r"`(mkdir .*)`.* make (\S+) a link to a new folder there, such as (\S+)\. ", output):
+        mkdir, link, folder = found.groups()
+        host.out(f"{mkdir}; systemctl stop ishmael; mkdir -p {link}; mv {link} {folder}; ln -sr {folder} {link}")
+        host.out(f"runuser -u nobody -- test ! -e {folder}")
     elif "has no place outside Docker's data" in output:
         return " --allow-other-disk"
     elif found := re.search(r"the disk at (\S+) has .* Enlarge that disk", output):

@@ -174,8 +174,9 @@ def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
     candidates = (parent / f"{name}-{number}" for number in itertools.count(1))
     folder = next(path for path in candidates if not exists(path))
     return (
-        f"To stay on the disk at {disk}, stop Ishmael, and make {copy.target} a link to a new folder there, such as "
-        f"{folder}. Move the files that it has now into that folder."
+        f"To stay on the disk at {disk}, create a folder that only root can enter: `mkdir -m 700 {folder}`. Then stop "
+        f"Ishmael, and make {copy.target} a link to a new folder there, such as {folder / copy.target.name}. Move any "
+        "files that it has now into that folder."
     )
 
 
