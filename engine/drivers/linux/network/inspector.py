@@ -72,7 +72,7 @@ class LinuxNetworkInspector:
             *self._bridges(ledger, by_name),
             *self._routes(ledger, by_name),
             *self._veths(ledger, by_name),
-            *self._kernel.firewall.inspect(_rules(ledger.networks), _rules(ledger.changing)),
+            *self._kernel.firewall.inspect(_rules(ledger.networks), _changing_bridges(ledger)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
             *self._egress.inspect(ledger),
             *self._swarm_tables(),
@@ -283,7 +283,7 @@ class LinuxNetworkInspector:
             case "swarm firewall table":
                 self._restore_swarm_table(difference.subject)
             case _:
-                self._kernel.firewall.repair(difference, _rules((*ledger.networks, *ledger.changing)))
+                self._kernel.firewall.repair(difference, _rules(ledger.networks), _changing_bridges(ledger))
                 if difference.kind == TABLE_PART:  # All at once, because each port's own repair waits for the log.
                     self._kernel.firewall.publish(
                         [port for port, _ in _publications(ledger, self._kernel.options.policy)]
@@ -305,6 +305,10 @@ def _bridged_endpoints(ledger: Ledger) -> list[LiveEndpoint]:
 
 def _rules(specs: Sequence[NetworkSpec]) -> list[BridgeRules]:
     return [rules_of(spec) for spec in _bridged(specs)]
+
+
+def _changing_bridges(ledger: Ledger) -> set[str]:
+    return {bridge_name(spec) for spec in _bridged(ledger.changing)}
 
 
 def _publications(ledger: Ledger, policy: Policy) -> list[tuple[Publication, str]]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -92,13 +92,19 @@ def without_others(actual: Tables, engine_id: str, own_bridges: frozenset[str]) 
 
     A bridge without a mark belongs to this engine if it is in `own_bridges`, which the log knows.
     """
+    families = {family for family, _ in actual}
+    foreign_bridges = {bridge for family in families for bridge in _bridges_of_others(actual, family, engine_id)}
+    return _without_bridges(actual, foreign_bridges - own_bridges)
+
+
+def _without_bridges(actual: Tables, bridges: Collection[str]) -> Tables:
+    """Remove the elements that name one of the bridges, or one of their subnets."""
     filtered = {}
     for (family, name), nft_object in actual.items():
         items = nft_object.items
         if nft_object.kind != "chain":
-            foreign_bridges = _bridges_of_others(actual, family, engine_id) - own_bridges
-            subnets = {subnet for subnet, bridge in _homes(actual, family) if bridge in foreign_bridges}
-            items = tuple(item for item in items if not _mentions(json.loads(item), foreign_bridges, subnets))
+            subnets = {subnet for subnet, bridge in _homes(actual, family) if bridge in bridges}
+            items = tuple(item for item in items if not _mentions(json.loads(item), bridges, subnets))
         filtered[family, name] = replace(nft_object, items=items)
     return filtered
 
@@ -130,12 +136,12 @@ def _homes(actual: Tables, family: str) -> list[tuple[str, str]]:
     return [(json.dumps(subnet, sort_keys=True), bridge) for subnet, bridge in pairs]
 
 
-def _mentions(element: Any, bridges: set[str], subnets: set[str]) -> bool:
+def _mentions(element: Any, bridges: Collection[str], subnets: set[str]) -> bool:
     match element:
         case {"concat": parts}:
             return any(_mentions(part, bridges, subnets) for part in parts)
-        case {"elem": {"val": value}}:
-            return _mentions(value, bridges, subnets)
+        case {"elem": {"val": key}} | [key, _]:
+            return _mentions(key, bridges, subnets)
         case str() if element in bridges:
             return True
     return json.dumps(element, sort_keys=True) in subnets
@@ -149,18 +155,19 @@ def commented(element: Any) -> tuple[str, str]:
     return str(element), ""
 
 
-def compare(actual: Tables, allowed: Tables, required: Tables) -> list[Difference]:
+def compare(actual: Tables, required: Tables, changing: Collection[str]) -> list[Difference]:
     """Return the differences between the tables and what the log expects.
 
     Args:
         actual: The tables in the kernel.
-        allowed: Includes the networks that are being created or removed. Anything else is stray.
-        required: Excludes those networks. All of it must exist.
+        required: The tables for the networks that are ready. All of it must exist.
+        changing: The bridges of networks that are being created or removed. Their elements are not stray.
     """
+    settled = _without_bridges(actual, changing)
     families = {family for family, _ in actual}
-    missing_families = sorted({family for family, _ in allowed} - families)
+    missing_families = sorted({family for family, _ in required} - families)
     differences = [_difference(TABLE_PART, Deviation.MISSING, f"{family} {TABLE}") for family in missing_families]
-    for key, nft_object in allowed.items():
+    for key, nft_object in required.items():
         if key[0] not in families:
             continue
         if key not in actual:
@@ -168,8 +175,8 @@ def compare(actual: Tables, allowed: Tables, required: Tables) -> list[Differenc
         elif nft_object.kind == "chain":
             differences += _rules(actual[key], nft_object)
         else:
-            differences += _elements(actual[key], nft_object, required[key])
-    strays = [nft_object for key, nft_object in actual.items() if key not in allowed]
+            differences += _elements(actual[key], settled[key], nft_object)
+    strays = [nft_object for key, nft_object in actual.items() if key not in required]
     return differences + [
         _difference(PART, Deviation.STRAY, f"{nft_object.kind} {nft_object.qualified_name}") for nft_object in strays
     ]
@@ -190,11 +197,11 @@ def _rules(actual: NftObject, required: NftObject) -> list[Difference]:
     ]
 
 
-def _elements(actual: NftObject, allowed: NftObject, required: NftObject) -> list[Difference]:
-    present = set(actual.items)
+def _elements(actual: NftObject, settled: NftObject, required: NftObject) -> list[Difference]:
+    present, wanted = set(actual.items), set(required.items)
     return [
-        *(_element(allowed, item, Deviation.MISSING) for item in required.items if item not in present),
-        *(_element(allowed, item, Deviation.STRAY) for item in actual.items if item not in set(allowed.items)),
+        *(_element(required, item, Deviation.MISSING) for item in required.items if item not in present),
+        *(_element(required, item, Deviation.STRAY) for item in settled.items if item not in wanted),
     ]
 
 

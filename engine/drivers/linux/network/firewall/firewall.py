@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -83,14 +83,19 @@ class Firewall(Protocol):
         """Return the published ports, by DNAT or at the containers' own addresses, without those of other engines."""
         ...
 
-    def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules], changing: Collection[str]) -> list[Difference]:
         """Return the differences from the state that `networks` require, except for published ports.
 
-        The elements of the `changing` networks may exist, but need not.
+        Args:
+            networks: The networks that are ready.
+            changing: The bridges of networks that are being created or removed. Their elements may exist, but need
+                not. Only their names are given, because the settings of a new network may still be refused.
         """
         ...
 
-    def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
+    def repair(self, difference: Difference, networks: Sequence[BridgeRules], changing: Collection[str]) -> None:
+        """Repair a difference. Each of the `changing` bridges keeps the elements that `add_network` has given it."""
+        ...
 
 
 class NftablesFirewall:
@@ -120,6 +125,8 @@ class NftablesFirewall:
         self._nft = Nftables()
         self._netfilter: socket.socket = transport.open_socket(transport.NETFILTER)
         self._expected: tuple[Sequence[BridgeRules], drift.Tables] | None = None
+        self._added: dict[str, BridgeRules] = {}
+        """The rules that `add_network` has written and `remove_network` has not removed, by bridge."""
         self._policies: dict[str, str] = {}
         """The last known policy of each family's forward chain, for a table that is deleted."""
 
@@ -159,6 +166,7 @@ class NftablesFirewall:
     def add_network(self, rules: BridgeRules) -> None:
         elements = ruleset.network_elements("add", self._marked([rules])[0], self._families)
         self._restore_and_retry(partial(self._nft.apply, elements))
+        self._added[rules.bridge] = rules
         if self._were_tables_missing:
             self._rules_restored([rules])
 
@@ -170,6 +178,7 @@ class NftablesFirewall:
         add = ruleset.network_elements("add", rules, self._families)
         delete = ruleset.network_elements("delete", rules, self._families)
         self._restore_and_retry(partial(self._nft.apply, add + delete))
+        self._added.pop(rules.bridge, None)
 
     def remove_bridge(self, bridge: str) -> None:
         subnets = [_cidr(element["concat"][0]) for element in self._elements("home") if element["concat"][1] == bridge]
@@ -295,13 +304,12 @@ class NftablesFirewall:
         listed = self._nft.listing(f"list set {family} {ruleset.TABLE} {name}")
         return [element for item in listed for element in item.get("set", {}).get("elem", ())]
 
-    def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules], changing: Collection[str]) -> list[Difference]:
         self._read_policies()
         required = self._expected_tables(networks)
-        allowed = self._expected_tables((*networks, *changing)) if changing else required
-        bridges = frozenset(rules.bridge for rules in (*networks, *changing))
+        bridges = frozenset(rules.bridge for rules in networks).union(changing)
         actual = drift.without_others(drift.read(self._nft, self._families), self._engine_id, bridges)
-        return drift.compare(actual, allowed, required)
+        return drift.compare(actual, required, changing)
 
     def _expected_tables(self, networks: Sequence[BridgeRules]) -> drift.Tables:
         # Cached until the networks change, because checks are repeated.
@@ -309,7 +317,8 @@ class NftablesFirewall:
             self._expected = (networks, drift.expected(self._policy, self._marked(networks)))
         return self._expected[1]
 
-    def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
+    def repair(self, difference: Difference, networks: Sequence[BridgeRules], changing: Collection[str]) -> None:
+        networks = [*networks, *(self._added[bridge] for bridge in changing if bridge in self._added)]
         drift.repair(self._nft, self._base(), self._policy, self._marked(networks), difference)
         if difference.deviation is Deviation.MISSING:
             self._rules_restored(networks)
@@ -357,10 +366,10 @@ class DisabledFirewall:
     def published(self) -> list[Publication]:
         return []
 
-    def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules], changing: Collection[str]) -> list[Difference]:
         return []
 
-    def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
+    def repair(self, difference: Difference, networks: Sequence[BridgeRules], changing: Collection[str]) -> None: ...
 
 
 def _is_within(address: str, subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]) -> bool:
