@@ -26,7 +26,7 @@ from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.netlink import conntrack
-from engine.drivers.linux.network.overlay import virtual_ips
+from engine.drivers.linux.network.overlay import virtual_ips, vxlan
 from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, IPV6, TUNNEL_PRIORITY, mesh_mac, mesh_rules
 from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, wire_address, wireguard_family
 from tests.deadlines import DEADLINE_S, PATIENCE
@@ -331,6 +331,32 @@ async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(
         assert await near.overlays.call_roll(4096, two, DEADLINE_S) == {"8080/tcp"}
         assert await far.overlays.call_roll(4096, first, DEADLINE_S) == set()
         assert await near.overlays.apply(DataPath()) == await far.overlays.apply(DataPath()) == {}
+
+
+@pytest.mark.parametrize("device", ["vx-ingress", "vx-" + "z" * 12], ids=["mesh", "tunnel"])
+async def test_the_neighbours_of_a_device_are_restored_after_it_has_gone_down_and_up(
+    device: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def neighbours() -> set[str]:
+        commands = (f"ip neighbour show nud permanent dev {device}", f"bridge fdb show dev {device}")
+        return {line for command in commands for line in subprocess.getoutput(command).splitlines()}
+
+    async with two_hosts() as (world, near, far):
+        gateway = await world.network(18)
+        await near.networking.networks.create(gateway)
+        mesh = Mesh(vni=4096, mtu=1370, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=(), ipv6_ports=())
+        path = replace(near.path_to(far, False), mesh=mesh)
+        assert await near.overlays.apply(path) == {}
+        before = neighbours()
+        assert await near.overlays.apply(replace(path, peers=(far.peer, DataPeer(3, "10.99.0.3")))) == {}
+        for state in ("down", "up"):
+            subprocess.run(["ip", "link", "set", device, state], check=True)
+        assert not before <= neighbours()
+        assert await near.overlays.apply(path) == {}
+        assert neighbours() == before, "and those of a node that has left meanwhile are removed"
+        monkeypatch.setattr(vxlan, "transact_unless", write_entries := Mock())
+        assert await near.overlays.apply(path) == {}
+        write_entries.assert_not_called()
 
 
 def captured(tap: socket.socket) -> bytes:

@@ -94,7 +94,9 @@ class VxlanLink:
         """
         current = self._neighbours.get(group, {})
         stale = [(address, *target) for address, target in current.items() if neighbours.get(address) != target]
-        fresh = [(address, *target) for address, target in neighbours.items() if current.get(address) != target]
+        # The kernel drops all inner addresses of a device that goes down, so one of them stands for the rest.
+        present = current if current and self._has_neighbour(next(iter(current))) else {}
+        fresh = [(address, *target) for address, target in neighbours.items() if present.get(address) != target]
         for kind, changes in ((rtnl.RTM_DELNEIGH, stale), (rtnl.RTM_NEWNEIGH, fresh)):
             requests = [self._entry(kind, socket.AF_BRIDGE, outer, mac) for _, mac, outer in changes if outer]
             requests += [
@@ -105,6 +107,18 @@ class VxlanLink:
             for start in range(0, len(requests), _REQUESTS_AT_ONCE):
                 transact_unless(self._route, requests[start : start + _REQUESTS_AT_ONCE], errno.ENOENT)
         self._neighbours[group] = neighbours
+
+    def _has_neighbour(self, address: str) -> bool:
+        """Return whether the kernel has a permanent entry for an inner address. Before Linux 5.0, it does not tell."""
+        message = ndmsg()
+        message["family"] = socket.AF_INET6 if ":" in address else socket.AF_INET
+        message["ifindex"] = self.index
+        message["attrs"] = [("NDA_DST", address)]
+        try:
+            entries = transport.query(self._route, message, rtnl.RTM_GETNEIGH)
+        except transport.NetlinkError:
+            return False
+        return any(entry["state"] & NUD_PERMANENT for entry in entries)
 
     def _entry(self, kind: int, family: int, address: str, mac: str) -> bytes:
         """Without an address: the static entry that leads the bridge to this device."""
