@@ -7,12 +7,13 @@ are added to a request.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import TypeVar
 
 import httpx
 import msgspec
+import trio
 
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import BlobRoute, Credentials
@@ -33,6 +34,8 @@ from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.retries import WAIT_S_MAX, retried
 
 READ, WRITE = "pull", "pull,push"
+SILENT_MIRROR_S = 120.0
+"""How long a mirror is asked last after a request to it has timed out."""
 T = TypeVar("T")
 
 
@@ -75,11 +78,13 @@ class Session:
         self.tokens = Tokens(self.transport)
         self._challenges = Cache[str, tuple[Challenge, ...]](CACHED_BYTES_MAX)
         self._working = Cache[str, Endpoint](CACHED_BYTES_MAX)
+        self._timed_out_at = Cache[str, float](CACHED_BYTES_MAX)
 
     def configure(self, policy: RegistryPolicy) -> None:
         """Use another policy, from the next request on."""
         self.hosts.policy = policy
         self._working.clear()
+        self._timed_out_at.clear()
 
     async def aclose(self) -> None:
         await self.transport.aclose()
@@ -97,8 +102,6 @@ class Session:
             DriverError: The registry's own error, or else the last endpoint's.
             httpx.TransportError: It could not be reached.
         """
-        failure: DriverError | httpx.TransportError | None = None
-        domain = request.reference.domain
         candidates = await self._candidates(request)
         if (
             "://" in request.path
@@ -107,12 +110,39 @@ class Session:
                 tuple(candidate for candidate in candidates if candidate.serves(url_of(request.path)))[:1]
                 or candidates[:1]
             )
+        last = candidates[-1]
+        silent = [endpoint for endpoint in candidates[:-1] if self._was_silent(endpoint)]
+        others = [endpoint for endpoint in candidates[:-1] if endpoint not in silent]
+        try:
+            return await self._ask_each(request, ask, [*others, last], last)
+        except (httpx.TransportError, DriverError):
+            if silent:  # It may be back, and be the only host that can be reached or that has the image.
+                with suppress(httpx.TransportError, DriverError):
+                    return await self._ask_each(request, ask, silent, last)
+            raise
+
+    def _was_silent(self, endpoint: Endpoint) -> bool:
+        timed_out_at = self._timed_out_at.get(endpoint.base)
+        return endpoint.mirror and timed_out_at is not None and trio.current_time() < timed_out_at + SILENT_MIRROR_S
+
+    async def _ask_each(
+        self,
+        request: RegistryRequest,
+        ask: Callable[[Endpoint], Awaitable[T]],
+        endpoints: Sequence[Endpoint],
+        last: Endpoint,
+    ) -> T:
+        """Do the work of `_ask_in_turn` for some of the candidates. `last` is the last of all candidates."""
+        failure: DriverError | httpx.TransportError | None = None
+        domain = request.reference.domain
         was_working = False
         request.route.mirror = ""
-        for endpoint in candidates:
+        for endpoint in endpoints:
             try:
                 result = await ask(endpoint)
             except (httpx.TransportError, DriverError) as error:
+                if isinstance(error, httpx.TimeoutException):
+                    self._timed_out_at.add(endpoint.base, trio.current_time())
                 has_answered = isinstance(error, DriverError) or not endpoint.serves(error.request.url)
                 if (has_answered or refuses_login(error)) and not endpoint.mirror:
                     raise
@@ -120,9 +150,10 @@ class Session:
                     failure = error
                 was_working = endpoint == self._working.get(domain)
                 continue
+            self._timed_out_at.discard(endpoint.base)
             if not endpoint.mirror:
                 self._working.add(domain, endpoint)
-            elif endpoint.base != candidates[-1].base:
+            elif endpoint.base != last.base:
                 request.route.mirror = endpoint.base
             return result
         assert failure is not None

@@ -8,7 +8,8 @@ import socket
 import ssl
 import threading
 import urllib.parse
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,9 +24,11 @@ from engine.aggregates.values.image.descriptor import OCI_MANIFEST, Descriptor, 
 from engine.aggregates.values.image.reference import parse
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry import policy as policies
+from engine.drivers.registry import session
 from engine.drivers.registry.auth import Tokens
 from engine.drivers.registry.challenges import challenges
 from engine.drivers.registry.client import RegistryClient
+from engine.drivers.registry.http import Transport
 from engine.drivers.registry.policy import RegistryPolicy, endpoints, is_insecure, tls_context
 from engine.lib.errors import DriverError, ErrorKind
 from tests.deadlines import DEADLINE_S
@@ -298,6 +301,53 @@ async def test_a_mirror_that_answers_with_something_else_is_passed_over(
         monkeypatch.setattr(policies, "HUB_HOST", hub.address)
         async with impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client:
             assert (await client.manifest(parse("alpine"), None)).body == b"{}"
+
+
+@contextmanager
+def silent_mirror(monkeypatch: pytest.MonkeyPatch, mirror: Any) -> Iterator[list[str]]:
+    """Let the requests to a mirror time out at once during the block. Yield their URLs."""
+    asked: list[str] = []
+    stream = Transport.stream
+
+    def time_out(transport: Transport, method: str, url: str, **options: Any) -> Any:
+        if not url.startswith(f"http://{mirror.address}/"):
+            return stream(transport, method, url, **options)
+        asked.append(url)
+        raise httpx.ReadTimeout("", request=httpx.Request(method, url))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Transport, "stream", time_out)
+        yield asked
+
+
+async def test_a_silent_mirror_is_asked_last_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    with (
+        serving(lambda request: answer(request, 200, b'{"from":"mirror"}')) as mirror,
+        serving(lambda request: answer(request, 200, b"{}")) as hub,
+    ):
+        monkeypatch.setattr(policies, "HUB_HOST", hub.address)
+        async with impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client:
+            with silent_mirror(monkeypatch, mirror) as asked:
+                for _ in range(3):
+                    assert (await client.manifest(parse("alpine"), None)).body == b"{}"
+            assert len(asked) == 1
+            monkeypatch.setattr(session, "SILENT_MIRROR_S", 0.0)
+            assert (await client.manifest(parse("alpine"), None)).body == b'{"from":"mirror"}'
+
+
+async def test_a_mirror_that_was_silent_still_serves_what_the_registry_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+    with (
+        serving(lambda request: answer(request, 200, b'{"from":"mirror"}')) as mirror,
+        serving(lambda request: answer(request, 200 if "alpine" in request.path else 403, b"{}")) as hub,
+    ):
+        monkeypatch.setattr(policies, "HUB_HOST", hub.address)
+        async with impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client:
+            with silent_mirror(monkeypatch, mirror):
+                await client.manifest(parse("alpine"), None)
+                with pytest.raises(DriverError, match="pull access denied"):
+                    await client.manifest(parse("private"), None)
+            for name in ("private", "alpine"):  # With its answer, the mirror is the first again.
+                assert (await client.manifest(parse(name), None)).body == b'{"from":"mirror"}'
 
 
 async def test_a_registry_that_went_down_is_reported_as_unreachable() -> None:
