@@ -47,7 +47,7 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     Args:
         backup: A folder from `replay backup`.
         root: The data root.
-        force: Restore even if there are containers that the backup does not know.
+        force: Restore even if there are containers that the backup does not know, or runs that it does not know.
 
     Yields:
         Lines for the administrator.
@@ -68,12 +68,21 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         snapshots = Snapshots()
         if problem := salvage(staged, [containers, images, kept, volumes, snapshots], "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
-        newer = _newer_folders(root, containers, kept)
+        present = Containers()
+        salvaged = salvage(root, [present], "")
+        is_present_intact = salvaged.position > 0 and not salvaged.problem
+        newer = _newer_folders(root, containers, kept, present if is_present_intact else None)
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
         if newer and not force:
             raise ConfigError(
                 f"the backup does not contain the containers {ids}. The next start would kill and forget them, and "
                 "delete newer images. With --force, the containers' files stay in the data root"
+            )
+        restarted = ", ".join(_started_since(containers, present))
+        if restarted and not force:
+            raise ConfigError(
+                f"the next start would kill the containers that were started since the backup: {restarted}. "
+                "Start the engine and stop them first, or add --force"
             )
         ended = trio.run(_record_stop, staged, root)
         undone = [path for path in newer if kept.of_container(path.name)]
@@ -84,6 +93,8 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     yield f"Restored. The former log is in {set_aside}."
     if newer:
         yield f"The files of {ids} stay in the folders containers and rootfs. `ishmaeld doctor` lists them."
+    if restarted:
+        yield f"The next start kills the containers that were started since the backup: {restarted}."
     if ended:
         yield f"The backup was made during {', '.join(ended)}. That work counts as failed, and is not repeated."
     if is_directory(backup / "cluster"):
@@ -128,20 +139,23 @@ def _folders_of(root: Path, snapshot: SnapshotState) -> list[Path]:
     return list(filter(exists, (root / place / snapshot.spec.snapshot_id for place in places)))
 
 
-def _newer_folders(root: Path, containers: Containers, kept: KeptObjects) -> list[Path]:
-    """Return the folders of the containers that were created since the backup, or that `docker undo` has restored."""
+def _started_since(containers: Containers, present: Containers) -> list[str]:
+    """Return the names of the backup's containers that are in a later run, according to the present log."""
+    pairs = ((containers.get(state.container_id), state) for state in present if state.alive)
+    return sorted(state.name for earlier, state in pairs if earlier is not None and state.run > earlier.run)
+
+
+def _newer_folders(root: Path, containers: Containers, kept: KeptObjects, present: Containers | None) -> list[Path]:
+    """Return the folders of the containers that were created since the backup, or that `docker undo` has restored.
+
+    `present` is None if the present log is damaged or empty. It then cannot show that a container has stayed removed.
+    """
     folders = [
         path for kind in ("containers", "rootfs") for path in matching(root, f"{kind}/*") if HEX_ID.fullmatch(path.name)
     ]
     unknown = [path for path in folders if not containers.get(path.name) and not kept.of_container(path.name)]
     removed = [path for path in folders if kept.of_container(path.name)]
-    present = Containers()
-    if removed:
-        salvaged = salvage(root, [present], "")
-        # A damaged or empty log cannot show that a container has stayed removed.
-        if salvaged.position and not salvaged.problem:
-            removed = [path for path in removed if present.get(path.name)]
-    return unknown + removed
+    return unknown + [path for path in removed if present is None or present.get(path.name)]
 
 
 def _disown(folder: Path) -> None:

@@ -132,7 +132,7 @@ def _add_restore(add_parser: AddParser) -> None:
         "Replace the log by a copy from `replay backup`. Stop the engine first.",
     )
     command.add_argument("backup", metavar="BACKUP", help="the folder of the backup")
-    command.add_argument("--force", action="store_true", help="restore even if newer containers exist")
+    command.add_argument("--force", action="store_true", help="restore even if containers would be lost or killed")
 
 
 def _add_restore_swarm(add_parser: AddParser) -> None:

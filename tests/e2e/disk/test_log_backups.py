@@ -69,6 +69,24 @@ def test_a_start_without_the_log_leaves_images_and_keys_for_its_restore(engine: 
     engine.post(f"/drift/repair?confirm={precious.parts[-3]}")
 
 
+def test_a_restore_refuses_to_kill_containers_that_were_started_since(engine: Engine, tmp_path: Path) -> None:
+    for name in ("restarted", "started", "stopped", "untouched"):
+        engine.cli("run", "-d", f"--name={name}", "--network=none", "--stop-signal=KILL", "busybox", "sleep", "1000")
+    engine.cli("stop", "started")
+    back_up(engine, tmp_path)
+    engine.cli("restart", "restarted", "started", "stopped")
+    engine.cli("stop", "stopped")
+    engine.stop()
+    refused = run_ishmaeld("restore", str(tmp_path), *engine.arguments)
+    engine.start()
+    assert set(engine.out("ps", "--format={{.Names}}").split()) == {"restarted", "started", "untouched"}
+    assert refused.returncode == 1 and "since the backup: restarted, started. " in refused.stderr
+
+    engine.cli("stop", "started")
+    assert "since the backup: restarted.\n" in restore(engine, tmp_path)
+    engine.wait_for(lambda: engine.out("ps", "--format={{.Names}}") == "untouched")
+
+
 def test_the_restore_of_a_snapshot_is_not_repeated(engine: Engine, tmp_path: Path) -> None:
     on_volume(engine, "echo old > rows")
     engine.cli("snapshot", "create", "--name=one", "db")
