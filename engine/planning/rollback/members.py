@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -99,23 +99,29 @@ def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: 
 
     It is good if the last run of each has lasted the observation period.
     """
-    began_at = max(state.created_at for state in containers)
     has_lasted = all(state.finished_at - state.started_at >= observation_ns for state in containers)
     return Deployment(
         number=1,
         lineage=(1,),
         members=tuple(
-            # A volume that is newer than the containers is not the one that they had.
-            replace(
-                member,
-                exits=0,
-                volumes={name: min(at, began_at) for name, at in member.volumes.items()},
-            )
+            replace(member, exits=0, volumes=_own_volumes(member, views))
             for member in members_of(containers, (), views)
         ),
-        began_at=began_at,
+        began_at=max(state.created_at for state in containers),
         verdict=Verdict.GOOD if has_lasted else Verdict.UNTRIED,
     )
+
+
+def _own_volumes(member: Member, views: Views) -> Mapping[VolumeName, int]:
+    """Return a member's volumes, with dates that no volume has that was created again after its removal.
+
+    No volume can be removed while a container has it. The date of the container itself proves nothing: Docker dates
+    a volume by the last change of its folder, so an imported volume can seem newer than its container.
+    """
+    removal = views.kept.of_container(member.container_id)
+    if removal is None:
+        return member.volumes
+    return {name: min(created_at, removal.at) for name, created_at in member.volumes.items()}
 
 
 def revised(members: Iterable[Member], containers: Sequence[ContainerState]) -> tuple[Member, ...]:

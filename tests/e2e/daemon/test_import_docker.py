@@ -296,6 +296,27 @@ def test_a_volume_with_a_relative_path_keeps_its_files(move: Move) -> None:
         assert [each["Destination"] for each in move.engine.json(f"/containers/{name}/json")["Mounts"]] == [path]
 
 
+@pytest.mark.parametrize(
+    "labels",
+    [(), ("--label=com.docker.compose.project=shop", "--label=com.docker.compose.service=web")],
+    ids=["container", "project"],
+)
+def test_the_first_update_saves_a_volume_that_was_moved_before_the_import(move: Move, labels: tuple[str, ...]) -> None:
+    """Docker dates a volume by the last change of its folder, so this one seems newer than its container."""
+    web = ("run", "--name=web", "--net=none", "-vdata:/data", *labels)
+    move.docker.cli(*web, "busybox", "sh", "-c", "echo orders >/data/file")
+    move.docker.stop()
+    (move.root / "volumes/data").rename(move.root / "moved").rename(move.root / "volumes/data")
+    move.run("import-docker")
+    engine = move.engine
+    engine.cli("start", "--attach", "web")
+    engine.cli("rm", "web")
+    engine.cli(*web, "--label=ishmael.snapshot=/data", "busybox", "sh", "-c", "echo garbage >/data/file")
+    (snapshot,) = engine.json("/snapshots")
+    engine.cli("volume", "create", f"--opt=from=data@{snapshot['Name']}", "saved")
+    assert engine.out("run", "--rm", "-vsaved:/data", "busybox", "cat", "/data/file") == "orders"
+
+
 def test_a_volume_whose_options_were_edited_has_the_same_files_as_in_docker(move: Move, tmp_path: Path) -> None:
     docker = move.docker
     for name in ("former", "present"):

@@ -23,6 +23,7 @@ from tests.unit.planning.data.objects import (
     container,
     deployment,
     history,
+    kept,
     member,
     mount,
     network,
@@ -108,8 +109,20 @@ def test_a_member_follows_its_container(before: Activity, fields: dict[str, Any]
 @pytest.mark.parametrize(("finished_at", "verdict"), [(61, "good"), (60, "untried")])
 def test_containers_that_ran_long_enough_are_adopted_as_good(views: Views, finished_at: int, verdict: str) -> None:
     state = container(created_at=3, finished_at=finished_at, mounts=(mount("data"),), **STOPPED)
-    expected = member(created_at=3, images=("id-shop",), volumes={"data": 3})
+    expected = member(created_at=3, images=("id-shop",), volumes={"data": 5})
     assert members.adopted([state], put(views, volume()), 60) == deployment(1, verdict, members=(expected,), began_at=3)
+
+
+@pytest.mark.parametrize(
+    ("is_removed", "created_at", "is_saved"), [(False, 101, True), (True, 99, True), (True, 101, False)]
+)
+def test_an_adopted_container_has_its_volume_unless_that_was_created_after_the_removal(
+    views: Views, is_removed: bool, created_at: int, is_saved: bool
+) -> None:
+    state = container(created_at=3, mounts=(mount("data"),), **STOPPED)
+    data = volume(created_at=created_at)
+    put(views, data, kept(state, at=100) if is_removed else state)
+    assert members.data_of(members.adopted([state], views, 60), ["data"], views) == [data] * is_saved
 
 
 @pytest.mark.parametrize(
