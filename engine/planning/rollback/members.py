@@ -113,10 +113,13 @@ def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: 
 
 
 def _own_volumes(member: Member, views: Views) -> Mapping[VolumeName, int]:
-    """Return a member's volumes, with dates that no volume has that was created again after its removal.
+    """Return the creation time of each of a member's volumes, in ns.
 
-    No volume can be removed while a container has it. The date of the container itself proves nothing: Docker dates
-    a volume by the last change of its folder, so an imported volume can seem newer than its container.
+    A volume cannot be removed while a container has it, so only one that was created after the container's removal is
+    another volume. That one gets the time of the removal, and `data_of` then leaves it out.
+
+    The date of the container itself proves nothing: Docker dates a volume by the last change of its folder, so an
+    imported volume can seem newer than its container.
     """
     removal = views.kept.of_container(member.container_id)
     if removal is None:
