@@ -243,7 +243,27 @@ def unnamed_differences(
         for difference in _differences(before, after, restarted)
         if not any(re.fullmatch(pattern, difference.at) for pattern in excused)
         and not any(match.covers(difference, ()) and not match.diverges for match in matches)
+        and (is_same_engine or not has_unused_dns_names(difference))
     ]
+
+
+def has_unused_dns_names(difference: Difference) -> bool:
+    """Return whether dockerd shows `DNSNames` for an inactive endpoint, which it would replace at the next start.
+
+    differences.toml accepts two such cases without any migration. Its patterns need the history of requests, which a
+    migration does not have, so this recognizes them by the endpoint.
+    """
+    place = re.fullmatch(r"state\.containers\.([^.]+)\.NetworkSettings\.Networks\.[^.]+\.DNSNames", difference.at)
+    endpoint = difference.beside
+    if place is None or not isinstance(endpoint, dict) or endpoint["EndpointID"]:
+        return False
+    aliases = set(endpoint["Aliases"])
+    if len(set(endpoint["DNSNames"]) - aliases) != 1:
+        return False
+    if not endpoint["NetworkID"]:  # It was connected, and has not been started since.
+        return difference.ishmael == []
+    # It was renamed after it had stopped, and dockerd still shows the former name.
+    return difference.ishmael == sorted({place[1], *aliases})
 
 
 def _excused(dry_run: str) -> Iterator[str]:

@@ -18,6 +18,7 @@ from tests.twin.differences import (
     difference_list,
     differences,
 )
+from tests.twin.migration import has_unused_dns_names
 from tests.twin.observations import separators
 from tests.twin.twins import Twins
 
@@ -93,3 +94,23 @@ def test_a_difference_between_real_daemons_is_noticed(twins: Twins) -> None:
     twins.ishmael.post("/volumes/create", {"Name": "only"})
     with pytest.raises(AssertionError, match=r"not in differences\.toml: volume"):
         twins.same("volume", lambda daemon: daemon.request("GET", "/volumes/only")[0])
+
+
+@pytest.mark.parametrize(
+    ("endpoint_id", "network_id", "imported_names", "is_accepted"),
+    [
+        pytest.param("", "", [], True, id="not started since the connect"),
+        pytest.param("", "4f5e", ["alias", "web"], True, id="renamed while stopped"),
+        pytest.param("", "", ["other"], False, id="an invented name"),
+        pytest.param("", "4f5e", [], False, id="all names lost"),
+        pytest.param("", "4f5e", ["web"], False, id="an alias lost"),
+        pytest.param("9a1c", "4f5e", ["alias", "web"], False, id="running"),
+    ],
+)
+def test_a_migration_may_change_dns_names_only_where_dockerd_does_not_use_them(
+    endpoint_id: str, network_id: str, imported_names: list[str], is_accepted: bool
+) -> None:
+    names = ["alias", "former"]
+    endpoint = {"EndpointID": endpoint_id, "NetworkID": network_id, "Aliases": ["alias"], "DNSNames": names}
+    place = "state.containers.web.NetworkSettings.Networks.shop.DNSNames"
+    assert has_unused_dns_names(Difference(place, names, imported_names, endpoint)) == is_accepted

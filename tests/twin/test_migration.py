@@ -120,6 +120,16 @@ def a_reader_that_drops_an_object_is_noticed(docker: Dockerd, engine: Engine) ->
                 trio.run(dry_run, docker, engine)
 
 
+def add_renamed_containers(docker: Dockerd) -> None:
+    """Add `unstarted` and `ended`, which were connected and renamed while they did not run."""
+    docker.cli("create", "--name=unstarted-old", "--stop-timeout=0", "busybox", "sleep", "100000")
+    docker.cli("run", "-d", "--name=ended-old", "--net=chosen", "--stop-timeout=0", "busybox", "sleep", "100000")
+    docker.cli("stop", "ended-old")
+    for name in ("unstarted", "ended"):
+        docker.cli("network", "connect", f"--alias={name}-alias", "auto", f"{name}-old")
+        docker.cli("rename", f"{name}-old", name)
+
+
 def import_and_judge(store: str, seed: int | None) -> None:
     kinds = ["folder", "bind", "link", "link"] if seed is None else random.Random(seed).choices(KINDS, k=len(PLACES))
     print(dict(zip(PLACES, kinds, strict=True)))
@@ -134,6 +144,7 @@ def import_and_judge(store: str, seed: int | None) -> None:
                 live_through_histories(docker, seed)
             add_leftovers(docker, docker.root, str(docker.root))
         add_data_elsewhere(docker)
+        add_renamed_containers(docker)
         engine.start()
         version = min(daemon.json("/version")["ApiVersion"] for daemon in (docker, engine))
         restart_all(docker)
@@ -157,6 +168,9 @@ def import_and_judge(store: str, seed: int | None) -> None:
         assert not found, "\n".join(map(str, found))
         assert named.count("cannot be imported") == done.stdout.count(": failed")
         assert engine.out("exec", "store", "cat", "/lun/table", "/placed/table") == "rows\nrows"
+        engine.cli("start", "unstarted", "ended")
+        for name in ("unstarted", "unstarted-alias", "ended", "ended-alias"):
+            engine.cli("exec", "web", "ping", "-c1", name)
         checked = run_ishmaeld("check-import", str(docker.root / "data"), "-H", engine.host)
         places = [(docker.root / place).resolve() for place, kind in zip(PLACES, kinds, strict=True) if kind == "bind"]
         bound = [f"the files of the mount at {place} would" for place in places]
