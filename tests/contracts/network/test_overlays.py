@@ -24,9 +24,10 @@ from engine.drivers.interfaces.swarm import Overlays, VipUpdate
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.linux.network.firewall.drift import is_as_written
 from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.netlink import conntrack
-from engine.drivers.linux.network.overlay import virtual_ips, vxlan
+from engine.drivers.linux.network.overlay import rules, virtual_ips, vxlan
 from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, IPV6, TUNNEL_PRIORITY, mesh_mac, mesh_rules
 from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, wire_address, wireguard_family
 from tests.deadlines import DEADLINE_S, PATIENCE
@@ -430,6 +431,24 @@ async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
         await world.serve_tcp(task.netns_fd, 7042)
         assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 7042, within_s=30) == f"7042 {OUTSIDE_ADDRESS}"
         await overlays.apply(DataPath())
+
+
+async def test_each_table_of_the_data_path_can_be_compared_with_its_commands() -> None:
+    async with two_hosts() as (world, near, far):
+        gateway = await world.network(18)
+        ports = (MeshPort(protocol="tcp", port=8080, remote={2: 1}),)
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
+        path = replace(near.path_to(far, False), mesh=replace(mesh, ipv6_ports=ports))
+        assert await near.overlays.apply(path) == {}
+        for table, commands in {
+            ("inet", GUARD_TABLE): rules.guard_rules(path, behind_nat=False),
+            ("ip", rules.MESH_TABLE): mesh_rules(path),
+            ("ip6", rules.MESH_TABLE): rules.ipv6_mesh_rules(path, {"8080/tcp"}),
+            ("netdev", rules.MESH_TABLE): rules.return_rules(path.peers),
+        }.items():
+            assert is_as_written(table, commands), table
+            subprocess.run(["nft", "flush", "table", *table], check=True)
+            assert not is_as_written(table, commands), table
 
 
 async def test_nothing_enters_a_tunnel_at_another_address_or_reaches_the_host_through_the_mesh() -> None:

@@ -28,6 +28,7 @@ from tests.support.clients.compose import install_plugin
 from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine
 from tests.support.guides import Guide
+from tests.support.network.ban_list import load_with_ban_list
 from tests.support.network.internet import (
     CDN,
     EVIL,
@@ -557,6 +558,29 @@ def test_a_saved_ruleset_does_not_reopen_the_addresses_of_a_former_list(engine: 
     engine.wait_for(lambda: not box.reaches(GOOD, 80))
     assert box.resolve("www.example.net")
     assert box.reaches(CDN, 80)
+
+
+@pytest.mark.slow
+def test_a_large_ban_list_does_not_hide_that_a_former_list_was_loaded(engine: Engine, tmp_path: Path) -> None:
+    box = Box(engine, "box", "example.com:80")
+    assert box.resolve("example.com")
+    saved = save_ruleset(engine, tmp_path / "nftables.conf")
+    set_list(engine, "box", "www.example.net:80")
+    load_with_ban_list(engine, saved.read_text())
+    assert not box.reaches(GOOD, 80)
+    assert box.resolve("www.example.net")
+    assert box.reaches(CDN, 80)
+
+
+@pytest.mark.slow
+def test_a_large_ban_list_does_not_revoke_the_addresses_that_were_looked_up(engine: Engine) -> None:
+    engine.cli("network", "create", "--ipv6", "dual")
+    Box(engine, "other", "public")
+    box = Box(engine, "box", LIST, "dual")
+    assert box.resolve("example.com")
+    assert not box.reaches(EVIL, 80)
+    load_with_ban_list(engine)
+    assert box.reaches(GOOD, 80)
 
 
 def test_a_saved_ruleset_does_not_restrict_the_next_container_with_the_address(engine: Engine, tmp_path: Path) -> None:

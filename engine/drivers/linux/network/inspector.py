@@ -23,7 +23,7 @@ from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name
 from engine.drivers.linux.network.egress.rules import FAMILIES
 from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
 from engine.drivers.linux.network.firewall import host_firewall
-from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART
+from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART, is_as_written
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
@@ -67,6 +67,8 @@ class LinuxNetworkInspector:
             await self._kernel.monitor.wait_for_change(self._sandboxes.joined_veths)
 
     def _inspect(self, ledger: Ledger) -> list[Difference]:
+        if self._kernel.monitor.has_lost_notifications:
+            self._find_changed_tables()
         by_name = {link.name: link for link in links.all_links(self._kernel.route)}
         differences = [
             *self._bridges(ledger, by_name),
@@ -81,8 +83,22 @@ class LinuxNetworkInspector:
         # Stray elements go first, because nftables refuses a subnet that overlaps one of them.
         return sorted(differences, key=lambda found: (found.kind, found.deviation) != (ELEMENT, Deviation.STRAY))
 
+    def _find_changed_tables(self) -> None:
+        """Compare the tables of egress lists and of the swarm, whose changes the monitor may have missed.
+
+        To write them all again would revoke the addresses that containers have looked up, whenever the host loads a
+        large ban list.
+        """
+        monitor, egress = self._kernel.monitor, self._kernel.egress
+        monitor.has_lost_notifications = False
+        commands = dict(self._kernel.swarm_tables)
+        if egress.containers:
+            commands |= {(family, egress.name): egress.all_commands() for family in FAMILIES}
+        changed = {table for table, text in commands.items() if not is_as_written(table, text)}
+        monitor.changed_tables.update(changed)
+
     def _swarm_tables(self) -> list[Difference]:
-        """Their rules are not compared: the monitor knows whether another program has changed them."""
+        """Return those that another program has changed, according to the monitor."""
         changed = self._kernel.swarm_tables.keys() & self._kernel.monitor.changed_tables.copy()
         egress_tables = {(family, self._kernel.egress.name) for family in FAMILIES if self._kernel.egress.containers}
         self._kernel.monitor.changed_tables.intersection_update(changed | egress_tables)

@@ -99,6 +99,8 @@ class Monitor:
         """The subnets of these bridges, by name."""
         self.changed_tables: set[tuple[str, str]] = set()
         """The engine's tables that another program has changed. Whoever writes one again removes it from here."""
+        self.has_lost_notifications = False
+        """Whether `changed_tables` may be incomplete. Whoever compares the tables resets it before that."""
 
     def close(self) -> None:
         self._route.close()
@@ -121,12 +123,20 @@ class Monitor:
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     raise
-                return  # Notifications were lost.
+                self._resume_after_overflow()
+                return
             # A link counts one batch later, when the engine has had the time to finish its own removal.
             names = {_name_of(message) for message in earlier.values()}
             lost_link = bool(names) and not names.isdisjoint({*self.bridges.copy(), *joined_veths()})
             if lost_address or lost_link or changed_firewall:
                 return
+
+    def _resume_after_overflow(self) -> None:
+        """Make room for new notifications, so that each change is either reported or seen by the next inspection."""
+        transport.discard_notifications(self._route)
+        transport.discard_notifications(self._netfilter)
+        self._transaction.clear()
+        self.has_lost_notifications = True
 
     async def _wait_readable(self) -> None:
         async def wait_for(sock: socket.socket) -> None:

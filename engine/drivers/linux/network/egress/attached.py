@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import socket
 from collections.abc import Iterator
 from ipaddress import ip_network
@@ -18,7 +17,6 @@ _IPV6_LINK_BITS = 64
 """DHCPv6 gives an address as a /128, but the rest of its /64 is on the same link."""
 _ROUTE_BITS_MIN = 8
 """A wider route, such as a VPN's 0.0.0.0/1 or 2000::/3, is the way to the internet."""
-_NOTIFICATIONS_MAX = 1000
 
 
 def subnets(route: socket.socket) -> Iterator[Subnet]:
@@ -41,9 +39,4 @@ def subscribe() -> socket.socket:
 async def wait_for_change(notifications: socket.socket) -> None:
     """Return when an address or a route has changed since the last call."""
     await trio.lowlevel.wait_readable(notifications)
-    try:
-        for _ in range(_NOTIFICATIONS_MAX):
-            notifications.recv(1)
-    except OSError as error:
-        if error.errno not in (errno.EAGAIN, errno.ENOBUFS):
-            raise
+    transport.discard_notifications(notifications)

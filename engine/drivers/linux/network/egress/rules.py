@@ -402,7 +402,9 @@ def _grant_rules(container: RestrictedContainer) -> Iterator[str]:
     for family in container.families:
         for number, _ in enumerate(container.policy.ports_of_names, 1):
             yield f"udp dport {number} update @granted_{container.key}_{family}_{number} {{ {family} daddr }}"
-    yield "drop"
+    # No rule has the allowed names. Without this digest, the saved rules of a former list could pass for these.
+    digest = hashlib.sha256(msgspec.json.encode(container.policy.allowed)).hexdigest()
+    yield f'drop comment "list {digest[:16]}"'
 
 
 def _accept(destination: Destination) -> str:

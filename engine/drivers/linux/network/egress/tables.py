@@ -99,7 +99,7 @@ class EgressTables:
                 nfnetlink.delete(self._netfilter, self.name, container)
                 return
         if objects := [item for item in self.objects() if item.key == key]:
-            self._nft.apply(self._everything() + rules.delete(self.name, objects))
+            self._nft.apply(self.all_commands() + rules.delete(self.name, objects))
 
     def delete(self) -> None:
         """Delete both tables."""
@@ -116,9 +116,10 @@ class EgressTables:
         """
         objects = (item for container in self.containers.values() for item in rules.objects_of(container))
         grants = (f"flush set inet {self.name} {item.name}\n" for item in objects if item.name.startswith("granted_"))
-        self._nft.apply(self._everything() + "".join(grants))
+        self._nft.apply(self.all_commands() + "".join(grants))
 
-    def _everything(self) -> str:
+    def all_commands(self) -> str:
+        """Return the nft commands that write both tables."""
         containers = (rules.install(self.name, container) for container in self.containers.values())
         shared = rules.base(self.name) + rules.public(self.name, self._public) + rules.flush_maps(self.name)
         return shared + "".join(containers)

@@ -8,6 +8,7 @@ host's administrator.
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -20,8 +21,9 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.firewall import ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
-from engine.drivers.linux.network.firewall.ruleset import TABLE, USER_CHAIN, BridgeRules
+from engine.drivers.linux.network.firewall.ruleset import MESH_LINK, TABLE, USER_CHAIN, BridgeRules
 from engine.drivers.linux.network.netlink import links, transport
+from engine.lib.errors import DriverError
 from engine.lib.gocompat import regexp
 
 ELEMENT, RULE, PART, TABLE_PART = "firewall element", "firewall rule", "firewall part", "firewall table"
@@ -85,6 +87,25 @@ def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
             return read(nft, policy.families)
         finally:
             nft.close()
+
+
+def is_as_written(table: tuple[str, str], commands: str) -> bool:
+    """Return whether a table has all that some commands write, unchanged. Call it on the link thread.
+
+    Args:
+        table: Its family and name. If it is missing or cannot be compared, the result is False.
+        commands: The nft commands that create the whole table.
+    """
+    try:
+        with namespaces.scratch(), contextlib.closing(Nftables()) as nft:
+            with transport.open_socket(transport.ROUTE) as route:  # A chain of the routing mesh needs its device.
+                transport.transact(route, [links.new_bridge(MESH_LINK)])
+            nft.apply(commands)
+            written = nft.definitions(*table)
+        with contextlib.closing(Nftables()) as nft:
+            return written <= nft.definitions(*table)
+    except (DriverError, OSError):
+        return False
 
 
 def without_others(actual: Tables, engine_id: str, own_bridges: frozenset[str]) -> Tables:

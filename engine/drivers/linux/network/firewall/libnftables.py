@@ -18,6 +18,8 @@ from engine.lib.gocompat import regexp
 
 _LIBRARIES = ("libnftables.so.1", "libnftables.so")
 _CHAIN = regexp.compile(r"(?ms)^\tchain (\S+) \{\n(.*?)^\t\}$")
+_DEFINITION = regexp.compile(r"(?ms)^\t(?:chain|set|map) \S+ \{\n.*?^\t\}$")
+_DYNAMIC_FLAG = regexp.compile(r"(?m)^\t\tflags .*dynamic")
 _OUTPUT_JSON = 1 << 4
 
 
@@ -91,6 +93,11 @@ class Nftables:
             chain: [rule for rule in map(str.strip, body.splitlines()) if not rule.startswith("type ")]
             for chain, body in (chain.groups() for chain in _CHAIN.finditer(self._run(f"list table {family} {table}")))
         }
+
+    def definitions(self, family: str, table: str) -> set[str]:
+        """Return the chains, maps and sets of a table in nft's notation, except for the sets that packets fill."""
+        blocks = _DEFINITION.findall(self._run(f"list table {family} {table}"))
+        return {block for block in blocks if not _DYNAMIC_FLAG.search(block)}
 
     def _assert_open(self) -> None:
         if not self._context:  # The library would end the process with a segmentation fault.

@@ -12,6 +12,7 @@ kernel executes a request inside `send`, so its replies are available when `send
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import itertools
 import os
@@ -42,6 +43,8 @@ _NETLINK_CAP_ACK = 10
 _RECEIVE_BYTES = 1 << 17
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _NOTIFICATION_BYTES_MAX = 4 << 20
+_DISCARDED_DATAGRAMS_MAX = 1 << 15
+"""More than fit into the buffer of a subscribed socket."""
 _BATCH_BYTES_MAX = 1 << 24
 _Parser = Callable[[bytes, int, int], nlmsg | None]
 
@@ -110,6 +113,18 @@ def notifications(sock: socket.socket, decoder: Marshal, limit: int) -> Iterator
     with contextlib.suppress(BlockingIOError):
         for _ in range(limit):
             yield from decoder.parse(sock.recv(_RECEIVE_BYTES))
+
+
+def discard_notifications(sock: socket.socket) -> None:
+    """Empty a subscribed socket. After an overflow, the kernel silently drops notifications until it is empty."""
+    for _ in range(_DISCARDED_DATAGRAMS_MAX):
+        try:
+            sock.recv(1)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                raise
 
 
 def encoded(message: nlmsg, kind: int, flags: int = 0) -> bytes:
