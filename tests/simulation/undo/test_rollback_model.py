@@ -6,7 +6,7 @@ import queue
 import tempfile
 from collections.abc import Awaitable, Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -240,6 +240,7 @@ class SimulatedHistories(Histories):
         self.host.up_until(self.file, until)
         self.model.containers, self.last_down = self.ids(), None
         self.started |= self.ids(other_than="created")
+        self.model.start(self.ids(service="sidecar"))
         self.model.deploy(fails=False)
         self.write()
         self.host.leave_alone(None)
@@ -356,3 +357,31 @@ def test_the_engine_agrees_with_the_reference_model(has_folder: bool) -> None:
         suppress_health_check=list(HealthCheck),
     )
     run_state_machine_as_test(lambda: SimulatedHistories(has_folder=has_folder), settings=limits)
+
+
+@pytest.mark.slow
+def test_a_broken_sidecar_fails_an_untried_first_deployment_after_a_rollback_to_it() -> None:
+    history = SimulatedHistories()
+    with closing(history.host):
+        history.install(is_observed=False, first_update="", sidecar="working")
+        history.wait()
+        history.break_sidecar()
+        history.roll_back(with_data=False)
+        history.engine_agrees_with_the_model()
+        assert history.verdicts() == {1: "untried", 2: "good", 3: "failed"}
+
+
+@pytest.mark.slow
+def test_a_sidecar_that_one_rollback_has_left_stopped_does_not_fail_the_next() -> None:
+    history = SimulatedHistories()
+    with closing(history.host):
+        history.install(is_observed=True, sidecar="broken")
+        history.wait()
+        history.run_a_backup_job_and_remove_it(code=0)
+        history.roll_back(with_data=True)
+        expected = history.ids()
+        history.prune()
+        history.update("crash")
+        history.roll_back(with_data=True)
+        history.engine_agrees_with_the_model()
+        assert history.ids() == expected

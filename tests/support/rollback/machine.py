@@ -137,7 +137,9 @@ class Histories(RuleBasedStateMachine):
         current = model.deployments[-1].containers if model.deployments else frozenset()
         self.host.up(self.file, recreate=recreate, start=start)
         model.containers, model.volume, self.last_down = self.ids(), model.volume or Volume(), None
-        model.sidecars |= self.ids(service="sidecar")
+        model.sidecars |= self.ids(service="sidecar", other_than="created")
+        if start:
+            model.start(model.containers)
         model.labelled |= {row["Id"] for row in self.host.containers() if "ishmael.on-failed-update" in row["Labels"]}
         started = self.ids(other_than="created")
         if (start and model.containers - current) or model.containers < current - self.pruned:

@@ -18,6 +18,7 @@ class Deployment:
     data: int | None = None
     has_ended_long_ago: bool = False
     is_update: bool = False  # A client has made it, and it has a new container.
+    left_stopped: frozenset[str] = frozenset()  # The sidecar, if the rollback that began it has not started that.
 
 
 @dataclass(eq=False)
@@ -35,6 +36,8 @@ class Project:
     is_sidecar_broken: bool = False  # It has broken in a good deployment, and exits with 1 after each start.
     is_folder_exchanged: bool = False
     sidecars: set[str] = field(default_factory=set)
+    # For a broken sidecar, the first deployment that has run without it for the observation period.
+    down_since: dict[str, int] = field(default_factory=dict)
     failing_jobs: set[str] = field(default_factory=set)
     labelled: set[str] = field(default_factory=set)
 
@@ -42,8 +45,7 @@ class Project:
         """A command has changed the set of containers. It has not touched the data yet."""
         places = self.deployments[-1].places if self.deployments else []
         is_update = any(self.containers - each.containers for each in self.deployments[-1:])
-        is_all_new = self._best(places) is None
-        fails = fails or (is_all_new and self.is_sidecar_broken and not self.containers & self.labelled)
+        fails = fails or self._is_failed_by_sidecar(places)
         self._end()
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
         self.deployments[-1].is_update = is_update
@@ -59,7 +61,16 @@ class Project:
         """The observation period passes."""
         for current in self.deployments[-1:]:
             current.verdict = "good" if current.verdict == "untried" else current.verdict
+            if self.is_sidecar_broken:
+                for sidecar in current.containers & self.sidecars:
+                    self.down_since.setdefault(sidecar, current.number)
             self._drop_surplus()
+
+    def start(self, containers: frozenset[str]) -> None:
+        """These containers are started, if they do not run."""
+        self.down_since = {key: number for key, number in self.down_since.items() if key not in containers}
+        for current in self.deployments[-1:]:
+            current.left_stopped -= containers
 
     def recover(self) -> None:
         """What had failed runs well for the observation period."""
@@ -96,9 +107,9 @@ class Project:
         return left_out[0] if with_data and left_out else self._best(current.places[:-1])
 
     def brings_back_a_broken_container(self, target: Deployment | None) -> bool:
-        """A rollback by hand waits for every container that it brings back, and then fails."""
+        """A rollback by hand waits for every container that it brings back and starts, and then fails."""
         broken = self.failing_jobs | (self.sidecars if self.is_sidecar_broken else set())
-        return bool(target and (target.containers - self.containers) & broken)
+        return bool(target and (target.containers - self.containers - self._not_started(target)) & broken)
 
     def roll_back(self, target: Deployment | None, *, with_data: bool, removed_volume: Volume | None) -> bool:
         """Return whether the command succeeds. Otherwise nothing changes."""
@@ -107,16 +118,32 @@ class Project:
         if target.data is None if with_data else target.containers == self.containers:
             return False
         self._end()
+        left_stopped = self._not_started(target)
         self.containers = target.containers
         self.volume = self.volume or (Volume() if with_data else removed_volume)
         if with_data and self.volume and target.data is not None:
             self.volume.data = target.data
-        self._begin(target.verdict, target.places, target.left_out if with_data else [target, *target.left_out[-1:]])
+        fails = target.verdict == "untried" and not left_stopped and self._is_failed_by_sidecar(target.places[:-1])
+        left_out = target.left_out if with_data else [target, *target.left_out[-1:]]
+        self._begin("failed" if fails else target.verdict, target.places, left_out)
+        self.deployments[-1].left_stopped = left_stopped
+        self.start(self.containers - left_stopped)
         return True
 
     def run_out_of_space(self) -> None:
         safe = self.containers.union(*(each.containers for each in self._protected()))
         self.lost |= {container for each in self.deployments for container in each.containers} - safe
+
+    def _is_failed_by_sidecar(self, earlier_places: list[int]) -> bool:
+        """Without a target, every service is new. Without the label, each of them then counts."""
+        return self._best(earlier_places) is None and self.is_sidecar_broken and not self.containers & self.labelled
+
+    def _not_started(self, target: Deployment) -> frozenset[str]:
+        """A rollback does not start a sidecar without which the target has run, unless its replacement was started."""
+        if (self.containers - target.containers) & self.sidecars:
+            return target.left_stopped
+        was_down = {key for key, number in self.down_since.items() if number <= target.number}
+        return target.left_stopped | (target.containers & was_down)
 
     def _best(self, places: list[int]) -> Deployment | None:
         newest = {each.places[-1]: each for each in self.deployments}
