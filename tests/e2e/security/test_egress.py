@@ -560,6 +560,17 @@ def test_a_saved_ruleset_does_not_reopen_the_addresses_of_a_former_list(engine: 
     assert box.reaches(CDN, 80)
 
 
+def test_constant_traffic_does_not_keep_an_address_of_a_saved_ruleset_open(engine: Engine, tmp_path: Path) -> None:
+    box = Box(engine, "box", "example.com:80")
+    assert box.resolve("example.com")
+    saved = save_ruleset(engine, tmp_path / "nftables.conf")
+    set_list(engine, "box", "www.example.net:80")
+    with box.flooding(GOOD, 80):
+        for _ in range(3):
+            engine.in_namespace("nft", "-f", str(saved))
+            engine.wait_for(lambda: not box.reaches(GOOD, 80))
+
+
 @pytest.mark.slow
 def test_a_large_ban_list_does_not_hide_that_a_former_list_was_loaded(engine: Engine, tmp_path: Path) -> None:
     box = Box(engine, "box", "example.com:80")

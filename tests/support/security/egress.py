@@ -7,6 +7,8 @@ import itertools
 import socket
 import struct
 import subprocess
+import threading
+from collections.abc import Iterator
 
 import dnslib
 
@@ -50,6 +52,25 @@ class Box:
     def send(self, data: bytes, address: str, port: int = 9) -> None:
         with self.socket(address) as sender:
             sender.sendto(data, (address, port))
+
+    @contextlib.contextmanager
+    def flooding(self, address: str, port: int) -> Iterator[None]:
+        """Send datagrams without a pause during the block."""
+        has_ended = threading.Event()
+
+        def flood() -> None:
+            while not has_ended.is_set():
+                with contextlib.suppress(OSError):  # The rules may drop or refuse it.
+                    sender.sendto(b"", (address, port))
+
+        with self.socket(address) as sender:
+            thread = threading.Thread(target=flood)
+            thread.start()
+            try:
+                yield
+            finally:
+                has_ended.set()
+                thread.join()
 
     def ask(self, query: bytes) -> dnslib.DNSRecord:
         with self.socket("127.0.0.11") as client:

@@ -193,17 +193,32 @@ def flush_maps(table: str) -> str:
 
 def install(table: str, container: RestrictedContainer) -> str:
     """Return the commands that write a container's rules, or replace them. Its sets and counts are kept."""
-    lines = [
-        f"add {item.kind} {item.family} {table} {item.name} {body}"
-        for item, body in _sets_and_counter(container).items()
-    ]
     chains = _chains(container)
-    for chain in chains:
-        lines += [f"{verb} chain {chain.family} {table} {chain.name}" for verb in ("add", "flush")]
+    lines = _without_rules(table, container, chains)
     lines += [f"add rule {chain.family} {table} {chain.name} {rule}" for chain in chains for rule in chains[chain]]
     for family, name, key, _, chain_name in elements_of(container):
         lines.append(f"add element {family} {table} {name} {{ {key} : goto {chain_name} }}")
     return "\n".join(lines) + "\n"
+
+
+def revoke_grants(table: str, container: RestrictedContainer) -> str:
+    """Return the commands that delete a container's rules and sets of granted addresses. `install` must follow.
+
+    A flush of the sets is not enough: a packet that renews its grant during that transaction adds the address again.
+    """
+    grants = (item for item in _sets_and_counter(container) if item.name.startswith("granted_"))
+    return "\n".join([*_without_rules(table, container, _chains(container)), delete(table, grants)])
+
+
+def _without_rules(table: str, container: RestrictedContainer, chains: Iterable[NftObject]) -> list[str]:
+    """Return the commands after which a container's sets and counter exist, and its chains exist and are empty."""
+    lines = [
+        f"add {item.kind} {item.family} {table} {item.name} {body}"
+        for item, body in _sets_and_counter(container).items()
+    ]
+    for chain in chains:
+        lines += [f"{verb} chain {chain.family} {table} {chain.name}" for verb in ("add", "flush")]
+    return lines
 
 
 def revise(

@@ -114,9 +114,9 @@ class EgressTables:
 
         Grants are not: another program may have loaded those of a former list, with a ruleset that it had saved.
         """
-        objects = (item for container in self.containers.values() for item in rules.objects_of(container))
-        grants = (f"flush set inet {self.name} {item.name}\n" for item in objects if item.name.startswith("granted_"))
-        self._nft.apply(self.all_commands() + "".join(grants))
+        tables = (f"add table {family} {self.name}\n" for family in rules.FAMILIES)
+        revocations = (rules.revoke_grants(self.name, container) for container in self.containers.values())
+        self._nft.apply("".join((*tables, *revocations, self.all_commands())))
 
     def all_commands(self) -> str:
         """Return the nft commands that write both tables."""
