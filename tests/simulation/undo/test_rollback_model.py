@@ -385,3 +385,20 @@ def test_a_sidecar_that_one_rollback_has_left_stopped_does_not_fail_the_next() -
         history.roll_back(with_data=True)
         history.engine_agrees_with_the_model()
         assert history.ids() == expected
+
+
+@pytest.mark.slow
+def test_a_sidecar_that_a_failed_rollback_has_started_also_fails_the_next() -> None:
+    history = SimulatedHistories()
+    with closing(history.host):
+        history.install(is_observed=False, first_update="", sidecar="working")
+        history.wait()
+        history.break_sidecar()
+        history.wait()
+        history.run_a_backup_job_and_remove_it(code=0)
+        history.prune()
+        expected = history.ids()
+        history.roll_back_to(index=0, with_data=False)
+        history.roll_back(with_data=True)
+        history.engine_agrees_with_the_model()
+        assert history.ids() == expected

@@ -254,6 +254,8 @@ class Histories(RuleBasedStateMachine):
         can_run = not self.model.brings_back_a_broken_container(target)
         if not can_run and self.model.volume is None:
             return  # After `down -v`, a rollback that fails keeps the volume that it has restored. It is not modelled.
+        if target is not None and not can_run:
+            self.model.fail_to_roll_back(target, with_data=with_data)
         succeeds = can_run and self.model.roll_back(target, with_data=with_data, removed_volume=self.removed_volume)
         before = self.not_running()
         status, answer = self.host.request("POST", f"/deployments/shop/rollback?to={to}&with-data={with_data:d}")

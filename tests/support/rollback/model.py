@@ -113,9 +113,7 @@ class Project:
 
     def roll_back(self, target: Deployment | None, *, with_data: bool, removed_volume: Volume | None) -> bool:
         """Return whether the command succeeds. Otherwise nothing changes."""
-        if target is None or target.verdict == "failed" or target.containers & self.lost or self.is_folder_exchanged:
-            return False
-        if target.data is None if with_data else target.containers == self.containers:
+        if target is None or self._is_refused(target, with_data=with_data):
             return False
         self._end()
         left_stopped = self._not_started(target)
@@ -130,9 +128,20 @@ class Project:
         self.start(self.containers - left_stopped)
         return True
 
+    def fail_to_roll_back(self, target: Deployment, *, with_data: bool) -> None:
+        """A rollback meets a broken container. It is taken back, but it has started the target's containers."""
+        if not self._is_refused(target, with_data=with_data):
+            for container in target.containers - self._not_started(target):
+                self.down_since.pop(container, None)
+
     def run_out_of_space(self) -> None:
         safe = self.containers.union(*(each.containers for each in self._protected()))
         self.lost |= {container for each in self.deployments for container in each.containers} - safe
+
+    def _is_refused(self, target: Deployment, *, with_data: bool) -> bool:
+        if target.verdict == "failed" or target.containers & self.lost or self.is_folder_exchanged:
+            return True
+        return target.data is None if with_data else target.containers == self.containers
 
     def _is_failed_by_sidecar(self, earlier_places: list[int]) -> bool:
         """Without a target, every service is new. Without the label, each of them then counts."""
