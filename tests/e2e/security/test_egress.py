@@ -26,6 +26,7 @@ from tests.e2e.conftest import clear
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
 from tests.support.clients.in_container import HOST_PROGRAMS
+from tests.support.commands.doctor import doctor
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 from tests.support.network.ban_list import load_with_ban_list
@@ -569,6 +570,20 @@ def test_constant_traffic_does_not_keep_an_address_of_a_saved_ruleset_open(engin
         for _ in range(3):
             engine.in_namespace("nft", "-f", str(saved))
             engine.wait_for(lambda: not box.reaches(GOOD, 80))
+
+
+def test_changed_rules_that_cannot_be_repaired_are_still_reported(engine: Engine) -> None:
+    Box(engine, "box", "example.com:80")
+    listed = json.loads(engine.in_namespace("nft", "--json", "list", "sets", "inet").stdout)["nftables"]
+    sets = (each["set"] for each in listed if "set" in each)
+    granted = next(each for each in sets if each["name"].startswith("granted_") and each["type"] == "ipv4_addr")
+    chain = f"inet {granted['table']} foreign"
+    # The repair replaces this set, which the kernel refuses while another chain uses it.
+    engine.in_namespace("nft", f"add chain {chain}; add rule {chain} ip daddr @{granted['name']} accept")
+    engine.wait_for(lambda: doctor(engine, "--repair")[0] == 1)
+    assert doctor(engine, "--repair")[0] == 1
+    engine.in_namespace("nft", f"flush chain {chain}; delete chain {chain}")
+    engine.wait_for(lambda: doctor(engine, "--repair")[0] == 0)
 
 
 @pytest.mark.slow

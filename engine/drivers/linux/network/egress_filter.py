@@ -132,8 +132,13 @@ class LinuxEgressFilter:
     def repair(self, difference: Difference) -> None:
         """On the link thread: repair a difference that `inspect` has found."""
         if difference.deviation is not Deviation.STRAY:
-            self._kernel.monitor.changed_tables -= {(family, self._tables.name) for family in rules.FAMILIES}
-            self._tables.rewrite()
+            tables = {(family, self._tables.name) for family in rules.FAMILIES}
+            self._kernel.monitor.changed_tables -= tables  # First, or a change right after the repair could be lost.
+            try:
+                self._tables.rewrite()
+            except DriverError:
+                self._kernel.monitor.changed_tables |= tables
+                raise
         elif difference.subject not in self._tables.containers:
             self._release(difference.subject)
 
