@@ -156,6 +156,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_changed: Its service is new, or has had another image or other settings since the target.
         failure: Its trouble, as long as that makes the deployment failed.
         outage: Why it is an error whatever the verdict, until it has been well for long enough. It needs the label.
+        down_since: If the deployment had long been running without it when it ended: the time of its last exit, in ns,
+            or 0 if it had never run.
     """
 
     container_id: ContainerID
@@ -175,6 +177,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     hook: Hook | None = None
     failure: str = ""
     outage: str = ""
+    down_since: int | None = None
 
     @property
     def is_labelled(self) -> bool:

@@ -46,6 +46,7 @@ from engine.lib.timeline import Timeline
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.rollback.automatic import intervention
+from engine.planning.rollback.choice import with_downtime
 from engine.planning.rollback.essential import Comparison
 from engine.planning.rollback.members import (
     adopted,
@@ -380,6 +381,8 @@ class DeploymentHistory:
         members = tuple(with_hook_outcome(member, store.views, store.clock.now_ns()) for member in members)
         current = replace(history.current, members=members)
         now = self.now()
+        if is_ending:
+            current = with_downtime(current, containers, store.views, now)
 
         essential = observe(current, store.views, now)
         verdict, failures = judge(current, essential, now, is_ending=is_ending)
@@ -389,7 +392,7 @@ class DeploymentHistory:
         down = outages(current, essential, now)
         members = tuple(
             replace(each, failure=failures.get(each.container_id, ""), outage=down.get(each.container_id, ""))
-            for each in members
+            for each in current.members
         )
         failure, role = next(((each.failure, each.role) for each in members if each.failure), ("", ""))
         if members != history.current.members or current.verdict not in (verdict, Verdict.GOOD):

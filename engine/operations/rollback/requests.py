@@ -21,6 +21,7 @@ from engine.aggregates.deployment import (
     Deployment,
     DropDeployment,
     HistoryState,
+    ReportMembers,
     RequestRollback,
     Rollback,
 )
@@ -41,7 +42,7 @@ from engine.operations.undo.requests import UndoOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
-from engine.planning.rollback.choice import as_it_ended, candidates_of, choose_target, rollback_to
+from engine.planning.rollback.choice import as_it_ended, candidates_of, choose_target, rollback_to, with_downtime
 from engine.planning.rollback.members import data_of, deployed_state
 from engine.planning.rollback.observations import trouble_of
 from engine.planning.rollback.upgrades import taken_back
@@ -276,9 +277,16 @@ class RollbackOperations:
                 if not is_wanted():
                     return
                 history = self._history.state(scope)
-                if _revision(history, store.views.containers.of_scope(scope)) != plan.outcome.revision:
+                present = store.views.containers.of_scope(scope)
+                if _revision(history, present) != plan.outcome.revision:
                     raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
-                await store.log.execute(*also, RequestRollback(scope=scope, rollback=plan.rollback), cause=cause)
+                ending = with_downtime(history.current, present, store.views, self._history.now())
+                await store.log.execute(
+                    ReportMembers(scope=scope, members=ending.members),
+                    *also,
+                    RequestRollback(scope=scope, rollback=plan.rollback),
+                    cause=cause,
+                )
 
     async def check_return(self, history: HistoryState, cause: Cause, *, with_data: bool) -> None:
         """Raise Rejected if the next update could not be rolled back to the current deployment, whatever it changes."""

@@ -71,19 +71,37 @@ def _with_older_container(
     return [each for each in candidates if any(m.role == role and first[m.container_id] < newest for m in each.members)]
 
 
+def with_downtime(deployment: Deployment, present: Sequence[ContainerState], views: Views, now: Now) -> Deployment:
+    """Return a deployment with `Member.down_since` for the services that it has long run without, if still down.
+
+    The result must be recorded when the deployment ends. A container only has the times of its last run, so once the
+    other members have been started again, nothing shows how long they had run.
+    """
+    states = {key: state for key in deployment.container_ids if (state := last_state(key, views))}
+    successors = (state for state in present if state.container_id not in states)
+    update_at = now.moment_of(deployment.ended_at) or now.at
+    update_at = min([update_at, *(now.moment_of(state.created_at) for state in successors)])
+    ran_until = max((_ran_until(state, update_at, now) for state in states.values()), default=0)
+
+    def down_since(member: Member) -> int | None:
+        state = states.get(member.container_id)
+        if state is None or not is_stopped(state) or not must_run(member, state):
+            return None
+        is_long_ago = now.moment_of(state.finished_at) + now.observation_ns < ran_until
+        return state.finished_at if is_long_ago or member.down_since == state.finished_at else None
+
+    return replace(deployment, members=tuple(replace(each, down_since=down_since(each)) for each in deployment.members))
+
+
 def as_it_ended(target: Deployment, present: Sequence[ContainerState], views: Views, now: Now) -> Deployment:
     """Return the target, in which the containers that it had long been running without count as left stopped.
 
-    Its record does not tell them from those that the update has stopped. An example is the job of an inactive profile
-    that failed last week: started again, it would overwrite the data. Members that are labelled, updated or needed by
-    others stay as they are, and so does the cause of a failed verdict.
+    An example is the job of an inactive profile that failed last week: started again, it would overwrite the data.
+    Members that are labelled, updated or needed by others stay as they are, and so does the cause of a failed verdict.
     """
+    target = with_downtime(target, present, views, now)
     states = {key: state for key in target.container_ids if (state := last_state(key, views))}
-    successors = [state for state in present if state.container_id not in states]
-    replaced = {state.roles[0]: state for state in successors}
-    update_at = now.moment_of(target.ended_at) or now.at
-    update_at = min([update_at, *(now.moment_of(state.created_at) for state in successors)])
-    ran_until = max((_ran_until(state, update_at, now) for state in states.values()), default=0)
+    replaced = {state.roles[0]: state for state in present if state.container_id not in states}
 
     def was_down(member: Member) -> bool:
         state = states[member.container_id]
@@ -91,7 +109,7 @@ def as_it_ended(target: Deployment, present: Sequence[ContainerState], views: Vi
         is_updated = successor is not None and (successor.run > 0 or state.manually_stopped)
         if member.is_labelled or member.failure or is_updated or was_stopped_for_dependency(state, views, now):
             return False
-        return is_stopped(state) and now.moment_of(state.finished_at) + now.observation_ns < ran_until
+        return member.down_since is not None
 
     known = (member for member in target.members if member.container_id in states)
     services = [member for member in known if must_run(member, states[member.container_id])]

@@ -254,6 +254,31 @@ def test_a_rollback_does_not_run_a_job_of_an_inactive_profile(tell: Any, fate: s
     tell(story)
 
 
+@pytest.mark.parametrize("is_ended_by_rollback", [False, True])
+def test_a_second_rollback_to_a_deployment_does_not_run_a_job_that_had_failed_in_it(
+    tell: Any, is_ended_by_rollback: bool
+) -> None:
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        await add(shop, "import", binds=(f"{VOLUME}:/data",))
+        job = "shop-import-1"
+        del shop.others[job]
+        shop.inactive.add(job)
+        shop.end(job, 1)
+        await trio.sleep(1)
+        await shop.skip_time(300)
+        target = max(await shop.verdicts())
+        if is_ended_by_rollback:
+            await ask("POST", "/deployments/shop/rollback?with-data=1", status=200)
+        else:
+            await shop.up(ComposeFile(version=2))
+        for _ in range(2):  # Each starts all other services again.
+            await ask("POST", f"/deployments/shop/rollback?to={target}&with-data=1", status=200)
+            assert not shop.world.state(job).alive
+
+    tell(story)
+
+
 @pytest.mark.parametrize(("services", "pause_s"), [(["worker"], 0), (["worker", "app", "db"], 90), (["db"], 90)])
 def test_a_rollback_starts_what_was_stopped_for_the_update_or_is_needed(
     tell: Any, services: list[str], pause_s: int
