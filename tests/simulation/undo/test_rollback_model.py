@@ -240,8 +240,8 @@ class SimulatedHistories(Histories):
         self.host.up_until(self.file, until)
         self.model.containers, self.last_down = self.ids(), None
         self.started |= self.ids(other_than="created")
-        self.model.start(self.ids(service="sidecar"))
         self.model.deploy(fails=False)
+        self.model.start(self.ids(service="sidecar"))
         self.write()
         self.host.leave_alone(None)
 
@@ -399,6 +399,22 @@ def test_a_sidecar_that_a_failed_rollback_has_started_also_fails_the_next() -> N
         history.prune()
         expected = history.ids()
         history.roll_back_to(index=0, with_data=False)
+        history.roll_back(with_data=True)
+        history.engine_agrees_with_the_model()
+        assert history.ids() == expected
+
+
+@pytest.mark.slow
+def test_a_sidecar_that_only_the_next_update_has_started_stays_stopped_in_a_rollback() -> None:
+    history = SimulatedHistories()
+    with closing(history.host):
+        history.install(is_observed=True, sidecar="broken")
+        history.wait()
+        history.run_a_backup_job_and_remove_it(code=0)
+        history.roll_back(with_data=True)
+        expected = history.ids()
+        history.update("")
+        history.prune()
         history.roll_back(with_data=True)
         history.engine_agrees_with_the_model()
         assert history.ids() == expected

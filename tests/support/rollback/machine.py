@@ -138,12 +138,12 @@ class Histories(RuleBasedStateMachine):
         self.host.up(self.file, recreate=recreate, start=start)
         model.containers, model.volume, self.last_down = self.ids(), model.volume or Volume(), None
         model.sidecars |= self.ids(service="sidecar", other_than="created")
-        if start:
-            model.start(model.containers)
         model.labelled |= {row["Id"] for row in self.host.containers() if "ishmael.on-failed-update" in row["Labels"]}
         started = self.ids(other_than="created")
         if (start and model.containers - current) or model.containers < current - self.pruned:
             model.deploy(fails=self.file.fails)
+        if start:
+            model.start(model.containers)
         if self.file.damages and self.ids(service="migrate", other_than="created") - self.started:
             model.volume.data = DAMAGED
         self.started |= started

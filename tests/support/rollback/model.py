@@ -18,6 +18,7 @@ class Deployment:
     data: int | None = None
     has_ended_long_ago: bool = False
     is_update: bool = False  # A client has made it, and it has a new container.
+    is_all_new: bool = False  # Every service counts as new.
     left_stopped: frozenset[str] = frozenset()  # The sidecar, if the rollback that began it has not started that.
 
 
@@ -45,10 +46,14 @@ class Project:
         """A command has changed the set of containers. It has not touched the data yet."""
         places = self.deployments[-1].places if self.deployments else []
         is_update = any(self.containers - each.containers for each in self.deployments[-1:])
-        fails = fails or self._is_failed_by_sidecar(places)
+        # Without a target, every service is new. It stays so until a deployment that has it becomes the target.
+        target = self._best(places)
+        is_all_new = target is None or (self.deployments[-1] is not target and self.deployments[-1].is_all_new)
+        fails = fails or (is_all_new and self._is_failed_by_new_sidecar())
         self._end()
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
         self.deployments[-1].is_update = is_update
+        self.deployments[-1].is_all_new = is_all_new
 
     def block(self, label: str) -> bool:
         """The snapshot before an update fails, and clients leave it alone. Return whether it is rolled back."""
@@ -121,10 +126,12 @@ class Project:
         self.volume = self.volume or (Volume() if with_data else removed_volume)
         if with_data and self.volume and target.data is not None:
             self.volume.data = target.data
-        fails = target.verdict == "untried" and not left_stopped and self._is_failed_by_sidecar(target.places[:-1])
+        is_sidecar_judged = target.verdict == "untried" and target.is_all_new and not left_stopped
+        fails = is_sidecar_judged and self._is_failed_by_new_sidecar()
         left_out = target.left_out if with_data else [target, *target.left_out[-1:]]
         self._begin("failed" if fails else target.verdict, target.places, left_out)
         self.deployments[-1].left_stopped = left_stopped
+        self.deployments[-1].is_all_new = target.is_all_new
         self.start(self.containers - left_stopped)
         return True
 
@@ -143,9 +150,9 @@ class Project:
             return True
         return target.data is None if with_data else target.containers == self.containers
 
-    def _is_failed_by_sidecar(self, earlier_places: list[int]) -> bool:
-        """Without a target, every service is new. Without the label, each of them then counts."""
-        return self._best(earlier_places) is None and self.is_sidecar_broken and not self.containers & self.labelled
+    def _is_failed_by_new_sidecar(self) -> bool:
+        """Without the label, each new service counts."""
+        return self.is_sidecar_broken and not self.containers & self.labelled
 
     def _not_started(self, target: Deployment) -> frozenset[str]:
         """A rollback does not start a sidecar without which the target has run, unless its replacement was started."""
