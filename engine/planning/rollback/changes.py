@@ -143,6 +143,8 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
                 yield f"volume {volume.name} was removed and created again after that deployment; {remedy}"
         if member.activity is Activity.STOPPED and (is_stopped(state) or state in removals.stop):
             yield f"{member.name} is left stopped, as it was in that deployment"
+        elif member.failure and is_stopped(state):
+            yield f"{member.name} had failed in that deployment and runs again, so it may change the data"
     kept_before, kept_after = ({s.name for s in states if is_protected(s.config.labels)} for states in (former, wanted))
     for name in sorted(kept_before.intersection(state.name for state in wanted) - kept_after):
         yield f"{name} loses the label {KEEP_LABEL}, which protects its volumes"

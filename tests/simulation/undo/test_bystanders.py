@@ -279,6 +279,19 @@ def test_a_second_rollback_to_a_deployment_does_not_run_a_job_that_had_failed_in
     tell(story)
 
 
+def test_a_rollback_to_a_failed_deployment_warns_that_the_failed_job_runs_again(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others[BACKUP] = body_of("backup", FAILING)
+        await shop.up(ComposeFile())
+        await shop.skip_time(300)
+        failed = max(await shop.verdicts())
+        await roll_back(shop)
+        plan = await roll_back(shop, f"to={failed}&dry-run=1")
+        assert f"{BACKUP} had failed in that deployment and runs again, so it may change the data" in plan["Warnings"]
+
+    tell(story)
+
+
 @pytest.mark.parametrize(("services", "pause_s"), [(["worker"], 0), (["worker", "app", "db"], 90), (["db"], 90)])
 def test_a_rollback_starts_what_was_stopped_for_the_update_or_is_needed(
     tell: Any, services: list[str], pause_s: int
