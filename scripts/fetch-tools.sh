@@ -30,6 +30,10 @@ fetch() { # package, a file it must bring
     # shellcheck disable=SC2086
     (cd "$work" && apt-get ${APT_OPTIONS:-} -o APT::Sandbox::User=root download -qq "$1") || { rm -rf "$work"; return 1; }
     dpkg-deb -x "$work"/*.deb "$work/root"
+    # Debian 12 still has some libraries in /lib.
+    for folder in "$work"/root/lib/*-linux-gnu; do
+        [ -d "$folder" ] && mkdir -p "$tools/usr/lib" && cp -a "$folder" "$tools/usr/lib/"
+    done
     # Libraries and programs only: no units, no configuration.
     for part in usr/bin usr/sbin usr/lib usr/libexec; do
         [ -d "$work/root/$part" ] && mkdir -p "$tools/$part" && cp -a "$work/root/$part/." "$tools/$part/"
