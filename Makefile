@@ -48,7 +48,7 @@ check: setup ## Check style, types and imports
 quick: setup ## Run the unit tests that need no root (2 to 4 minutes)
 	$(PYTEST) -n auto -m "not root and not slow" tests/unit
 
-test: setup ## Run the unit tests, the test of each promise, and some of each feature (root, 5 minutes)
+test: setup ## Run the unit tests, the test of each promise, and some of each feature (root, 6 minutes)
 	@$(MAKE) --no-print-directory --jobs --output-sync core-tools collect
 	ISHMAEL_SHORT=1 $(PYTEST) -n $(WORKERS) --durations-file=tests/output/durations.tsv
 
