@@ -58,12 +58,14 @@ class Daemon:
     Attributes:
         name: The name of its network namespace.
         root: The folder with all its files.
+        enter_host: A command that enters the other namespaces of its host, if they are not those of the tests.
     """
 
     name: str
     root: Path
     socket: Path
     log: Path
+    enter_host: Sequence[str] = ()
     process: subprocess.Popen[bytes] | ForkedProcess | None = None
 
     def launch(self) -> subprocess.Popen[bytes] | ForkedProcess:
@@ -290,6 +292,7 @@ class Engine(Daemon):
         if self.hostname:
             rename = 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"'
             prefix = ["unshare", "--uts", "sh", "-c", rename, self.hostname, *prefix]
+        prefix = [*self.enter_host, *prefix]
         with self.log.open("ab") as log:
             options: dict[str, Any] = {
                 "env": self.process_environment,
@@ -456,11 +459,14 @@ def run_replay(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @contextlib.contextmanager
-def running_engine(*flags: str, etc: Path | None = None, owner: str = "") -> Iterator[Engine]:
-    """Run an engine with busybox during the block."""
+def running_engine(
+    *flags: str, etc: Path | None = None, owner: str = "", enter_host: Sequence[str] = ()
+) -> Iterator[Engine]:
+    """Run an engine with busybox during the block. See `Engine` for the arguments."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     engine = Engine(*flags, etc=etc, owner=owner)
+    engine.enter_host = enter_host
     try:
         engine.start()
         engine.load_busybox()

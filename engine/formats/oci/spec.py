@@ -152,7 +152,8 @@ def build_spec(inputs: SpecInput) -> dict[str, Any]:
         spec["annotations"] = dict(host.annotations)
     traits = inputs.traits
     if traits.in_user_namespace:
-        user_namespace.adapt(spec, inputs.devices, cgroups=traits.cgroup_driver != "none", cgroup_v2=traits.cgroup_v2)
+        nodes = device_nodes(inputs.devices)
+        user_namespace.adapt(spec, nodes, cgroups=traits.cgroup_driver != "none", cgroup_v2=traits.cgroup_v2)
     return spec
 
 
@@ -360,7 +361,7 @@ def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, objec
         "cgroupsPath": cgroup_path(inputs),
         "namespaces": namespaces(inputs),
         "resources": {**resources.limits(host, inputs.device_numbers), "devices": rules},
-        "devices": [_device(node) for node in inputs.devices],
+        "devices": [_device(node) for node in device_nodes(inputs.devices)],
         "sysctl": sysctls(inputs),
     }
     if inputs.traits.id_map is not None and is_remapped(host, inputs.traits):
@@ -432,6 +433,14 @@ def namespaces(inputs: SpecInput) -> list[dict[str, str]]:
 
 def _namespace(kind: str, path: str) -> dict[str, str]:
     return {"type": kind, "path": path} if path else {"type": kind}
+
+
+def device_nodes(devices: Sequence[DeviceNode]) -> list[DeviceNode]:
+    """Return the first device for each path. The device cgroup allows the others too, as in moby."""
+    by_path: dict[str, DeviceNode] = {}
+    for node in devices:
+        by_path.setdefault(node.path, node)
+    return list(by_path.values())
 
 
 def _device(node: DeviceNode) -> dict[str, object]:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.config import Resources
+from engine.aggregates.values.container.config import Device, HostConfig, Resources
 from engine.aggregates.values.container.security import is_privileged_inside, is_privileged_on_host
 from engine.drivers.interfaces.identities import HostDevices
 from engine.formats.oci import cdi
@@ -36,7 +36,7 @@ class ContainerDevices:
 
     async def check(self, state: ContainerState) -> None:
         """Check that the devices which a container names exist."""
-        for device in state.host.devices or ():
+        for device in _mappings(state.host):
             await self._devices.find(device.path_on_host, device.path_in_container, device.cgroup_permissions)
         await self.cdi_edits(state)
 
@@ -67,14 +67,24 @@ class ContainerDevices:
         devices: list[DeviceNode] = list(await self._devices.all()) if state.host.privileged else []
         if is_privileged_inside(state.host):
             devices = [_opened_to_all(node) for node in devices if node.path in SANDBOX_DEVICES]
-        host_paths = {node.path for node in devices}
-        for device in state.host.devices or ():
+        for device in _mappings(state.host):
             access = "rwm" if is_privileged_on_host(state.host) else device.cgroup_permissions
             nodes = await self._devices.find(device.path_on_host, device.path_in_container, access)
             if is_privileged_inside(state.host) and device.path_on_host in PUBLIC_DEVICES:
                 nodes = tuple(map(_opened_to_all, nodes))
-            devices += [node for node in nodes if node.path not in host_paths]
+            devices += nodes
         return tuple(devices)
+
+
+def _mappings(host: HostConfig) -> list[Device]:
+    """Return the `--device` options to look up.
+
+    A privileged container has the host's devices under their own names anyway, and starts without one that is absent.
+    Source: moby daemon/oci_linux.go WithDevices.
+    """
+    if is_privileged_on_host(host):
+        return [device for device in host.devices or () if device.path_on_host != device.path_in_container]
+    return list(host.devices or ())
 
 
 def _opened_to_all(node: DeviceNode) -> DeviceNode:

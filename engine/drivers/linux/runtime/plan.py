@@ -351,7 +351,9 @@ def stdio_plan(stdio: Stdio, log: LogSpec, logs: LogDrivers) -> StdioPlan:
 
 
 def devices(linux: Mapping[str, Any]) -> list[tuple[str, int, int, int, int, int]]:
-    return [*DEFAULT_DEVICES, *(_device(d) for d in linux.get("devices") or ())]
+    """Return the default devices and those of the spec, which replace a default one at the same path."""
+    requested = map(_device, linux.get("devices") or ())
+    return list({device[0]: device for device in (*DEFAULT_DEVICES, *requested)}.values())
 
 
 def _bound_devices(destinations: set[str]) -> list[MountPlan]:

@@ -557,7 +557,12 @@ def _mount_cgroups(root_fd: int, entry: MountPlan, destination: bytes, uids: Uid
 def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]], uids: Uids) -> None:
     """Create device nodes and the usual links in /dev.
 
-    A device is (path, mode with type, major, minor, uid, gid). The uid -1 stands for the container's root.
+    What exists at one of these paths stays as it is, as in runc: the path may be in a bind or a volume, or be a mount.
+
+    Args:
+        root_fd: The container's root.
+        devices: Each is (path, mode with type, major, minor, uid, gid). The uid -1 stands for the container's root.
+        uids: Limit where directories may be created.
     """
     previous_umask = os.umask(0)
     for path, mode, major, minor, uid, gid in devices:
@@ -565,12 +570,14 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
         parent = _open_device_directory(root_fd, os.fsencode(directory or "/"), uids)
         try:
             os.mknod(name, mode, os.makedev(major, minor), dir_fd=parent)
+            if uid >= 0:
+                _set_owner_of_new_node(parent, name, mode, os.makedev(major, minor), (uid, gid))
         except FileExistsError:
-            os.unlink(name, dir_fd=parent)
-            os.mknod(name, mode, os.makedev(major, minor), dir_fd=parent)
-        if uid >= 0:
-            os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
-        os.close(parent)
+            continue
+        except OSError as error:
+            raise MountError(error.errno, f"error creating device {path}: {(error.strerror or '').lower()}") from error
+        finally:
+            os.close(parent)
     parent = _open_device_directory(root_fd, b"/dev", uids)
     for target, link in DEVICE_LINKS:
         if link == b"core" and not os.path.exists(target):
@@ -581,6 +588,21 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
             continue
     os.close(parent)
     os.umask(previous_umask)
+
+
+def _set_owner_of_new_node(parent: int, name: str, mode: int, device: int, owner: tuple[int, int]) -> None:
+    """Set the owner, and the mode that a default ACL may have reduced.
+
+    In a shared volume, another container can put a different file in the node's place, which is left alone.
+    """
+    node = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+    try:
+        status = os.fstat(node)
+        if stat.S_IFMT(status.st_mode) == stat.S_IFMT(mode) and status.st_rdev == device:
+            os.chown(fd_path(node), *owner)
+            os.chmod(fd_path(node), stat.S_IMODE(mode))
+    finally:
+        os.close(node)
 
 
 def _open_device_directory(root_fd: int, path: bytes, uids: Uids) -> int:
