@@ -6,6 +6,7 @@ bootstrap.py runs the engine. This module prints the reason if the start fails.
 from __future__ import annotations
 
 import argparse
+import faulthandler
 import gc
 import logging
 import sys
@@ -127,6 +128,7 @@ def configure_logging(config: DaemonConfig) -> None:
 
 def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     """Run the engine until it is stopped; see `bootstrap.run`."""
+    faulthandler.enable()
     # Imported modules stay in memory, so collecting garbage now would waste time. bootstrap enables it again.
     gc.disable()
     import trio  # imported late: --version and --validate need neither trio nor the engine

@@ -356,7 +356,7 @@ class Engine(Daemon):
         """Return the errors that this engine's supervisors and copiers logged."""
         log = self.exec_root / "supervisor.log"
         text = log.read_text(errors="replace") if log.exists() else ""
-        return [f"a supervisor failed: {text[-4000:]}"] if "Traceback" in text else []
+        return [f"a supervisor failed: {text[-4000:]}"] if "Traceback" in text or "Fatal Python error" in text else []
 
     def stalls(self) -> list[str]:
         """Return what the engine logged about steps that blocked its event loop, or that a slow disk would block."""

@@ -11,6 +11,7 @@ a shared limit on memory have their own such child, because its cgroup lies belo
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import fcntl
 import gc
 import importlib
@@ -38,6 +39,7 @@ def main(hierarchies: Hierarchies) -> None:
     """Serve the socket on stdin. This process only waits for the server, and removes the cgroups that it leaves."""
     cgroup_prefix = f"{PREFIX}{os.urandom(6).hex()}-"
     _set_name("ishmael-sandbox")
+    faulthandler.enable()
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("0")  # The engine's protection from the OOM killer is not meant for workers.
     clear_bounding_set()
@@ -203,6 +205,7 @@ def _become_worker(inbox: socket.socket, cgroup: Cgroup | None, empty_network: i
         if fds:
             if network != _WITH_NETWORK:
                 kernel.setns(empty_network, kernel.CLONE_NEWNET)
+            faulthandler.disable()  # From here on, stderr is for reports.
             _renumber(fds)
             _set_name("ishmael-worker")
             status = run_task()

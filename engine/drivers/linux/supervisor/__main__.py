@@ -7,6 +7,7 @@ error it returns 1 with a message on stderr; 2 if it was killed before it could 
 
 from __future__ import annotations
 
+import faulthandler
 import fcntl
 import gc
 import os
@@ -77,6 +78,7 @@ def prepare(exec_root: str, data_root: str, status_writer: int) -> Supervisor:
     os.chdir("/")
     kernel.prctl(kernel.PR_SET_CHILD_SUBREAPER, 1)
     _redirect_stdio(exec_root + "/supervisor.log")
+    faulthandler.enable()  # The copier inherits it.
     supervisor: Supervisor = server.Supervisor(listener, exec_root, data_root, copier_sandbox)
     supervisor.prepare()
     gc.collect()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import faulthandler
 import logging
 import os
 import socket
@@ -42,6 +43,7 @@ def main(path: str, files: Sequence[str] | None = None) -> None:
     """
     close_all_but({0, 1, 2})
     os.fchmod(2, 0o600)
+    faulthandler.enable()
     os.chdir("/")
     logging.basicConfig(format="%(asctime)s %(message)s")
     visible = set() if files is None else set(enter_sandbox([path, *files])) - {path}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import encodings.idna  # noqa: F401 - dnslib needs this codec, and nothing can be imported after the confinement
+import faulthandler
 import logging
 import os
 import resource
@@ -139,6 +140,7 @@ def _enter_sandbox(settings: protocol.Settings) -> None:
 
 def main() -> None:
     """Run the resolver. Its only argument, the path of its socket, shows an administrator whose it is."""
+    faulthandler.enable()
     with sys.stdin:
         settings = msgspec.json.decode(sys.stdin.read(), type=protocol.Settings)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
