@@ -6,8 +6,8 @@ It has a thread for each container, because the clients of the destinations bloc
 from __future__ import annotations
 
 import contextlib
-import importlib
 import faulthandler
+import importlib
 import logging
 import os
 import socket
