@@ -237,10 +237,14 @@ def capability_sets(names: Sequence[str]) -> dict[str, list[str]]:
 
 
 def rlimits(ulimits: Sequence[Ulimit], defaults: Sequence[Ulimit]) -> list[dict[str, object]]:
-    """Return the container's limits, and the daemon's for names that the container does not set."""
+    """Return the container's limits, and the daemon's for names that the container does not set.
+
+    The numbers of a spec are unsigned, so Docker's -1 for "unlimited" becomes the largest one.
+    """
     merged = {limit.name: limit for limit in (*defaults, *ulimits)}
     return [
-        {"type": f"RLIMIT_{limit.name.upper()}", "soft": limit.soft, "hard": limit.hard} for limit in merged.values()
+        {"type": f"RLIMIT_{limit.name.upper()}", "soft": limit.soft % 2**64, "hard": limit.hard % 2**64}
+        for limit in merged.values()
     ]
 
 

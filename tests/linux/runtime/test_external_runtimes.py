@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.drivers.interfaces.runtime import Stdio
 from engine.drivers.linux.host import apparmor
 from engine.lib.errors import DriverError
@@ -40,6 +41,22 @@ async def test_output_and_exit_code(port: RuntimeFixture, binary: str) -> None:
     launch = port.launch("sh", "-c", "echo ahoy; hostname; exit 6", runtime=binary)
     assert await port.run(launch) == (6, f"ahoy\n{launch.container_id[:12]}\n")
     assert launch.container_id not in Path("/proc/self/mountinfo").read_text()
+
+
+async def test_the_runtime_gets_create_and_then_start(port: RuntimeFixture, binary: str, tmp_path: Path) -> None:
+    """NVIDIA's wrapper adds the GPU only for `create`."""
+    wrapper = tmp_path / "wrapper"
+    wrapper.write_text(f'#!/bin/sh\nprintf "%s\\n" "$@" >> {tmp_path}/arguments\nexec {binary} "$@"\n')
+    wrapper.chmod(0o755)
+    assert await port.run(port.launch("echo", "ahoy", runtime=str(wrapper))) == (0, "ahoy\n")
+    arguments = (tmp_path / "arguments").read_text().splitlines()
+    assert [word for word in arguments if word in ("create", "start", "run")] == ["create", "start"]
+
+
+async def test_a_privileged_container_can_have_an_unlimited_ulimit(port: RuntimeFixture, binary: str) -> None:
+    """It gets only the capabilities that the engine has."""
+    host = HostConfig(privileged=True, shm_size=1 << 20, ulimits=(Ulimit(name="core", soft=-1, hard=-1),))
+    assert await port.run(port.launch("sh", "-c", "ulimit -c", host=host, runtime=binary)) == (0, "unlimited\n")
 
 
 async def test_a_missing_program_is_127(port: RuntimeFixture, binary: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads what the host supports for containers: cgroup hierarchies, limits, and the last capability.
+"""Reads what the host supports for containers: cgroup hierarchies, limits, and capabilities.
 
 Reads /proc and /sys once, and returns a frozen value for pure functions.
 """
@@ -13,7 +13,7 @@ import msgspec
 from engine.config import rootless
 from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import listing
-from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
+from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, own_capabilities
 
 _CONTROLLERS = {"cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "hugetlb", "net_cls",
                 "net_prio", "perf_event", "rdma", "misc"}  # fmt: skip
@@ -43,7 +43,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
         controllers: The controllers that can limit containers.
         memory_swap: Swap can be limited.
         block_weight: The file for block I/O weights; "" if there is none.
-        capabilities: How many the kernel knows.
+        capabilities: Those that the engine has, and so can give to containers, as a bit mask.
     """
 
     version: int
@@ -52,7 +52,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     controllers: frozenset[str] = frozenset()
     memory_swap: bool = False
     block_weight: str = ""
-    capabilities: int = 41
+    capabilities: int = -1
     kernel: tuple[int, int] = (5, 12)
     machine: str = "x86_64"
     rootless: bool = False
@@ -102,7 +102,7 @@ def discover() -> HostFacts:
         controllers=frozenset(controllers),
         memory_swap=_swap(version, hierarchies, unified),
         block_weight=_block_weight(version, hierarchies, unified),
-        capabilities=_last_capability() + 1,
+        capabilities=own_capabilities(),
         kernel=(int(major), int("".join(c for c in minor if c.isdigit()) or 0)),
         machine=os.uname().machine,
         rootless=is_rootless,
@@ -171,11 +171,3 @@ def _first_in_children(unified: str, files: tuple[str, ...]) -> str:
     except OSError:
         return ""
     return next((file for file in files if any(os.path.exists(f"{child}/{file}") for child in children)), "")
-
-
-def _last_capability() -> int:
-    try:
-        with open("/proc/sys/kernel/cap_last_cap") as file:
-            return int(file.read())
-    except (OSError, ValueError):
-        return 40

@@ -13,8 +13,6 @@ import contextlib
 import errno
 import logging
 import os
-import shlex
-import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from signal import SIGKILL, SIGSTOP
@@ -261,7 +259,7 @@ class LinuxRuntime:
         if self._apparmor is not None and launch.spec["process"].get("apparmorProfile") == APPARMOR_DEFAULT:
             await self._apparmor.ensure_default()
         if launch.runtime == "native" and launch.spec.get("hooks"):
-            launch = msgspec.structs.replace(launch, runtime=_runtime_for_hooks())
+            launch = msgspec.structs.replace(launch, runtime=plan.runtime_for_hooks(launch.spec))
         try:
             if prerequisite is not None:
                 if gate.may_wait(launch):
@@ -398,7 +396,7 @@ class LinuxRuntime:
 
     async def execute(self, launch: ExecLaunch) -> int:
         plan.check_user(launch.process, self.facts)
-        prepared = plan.exec_plan(launch)
+        prepared = plan.exec_plan(launch, self.facts)
         try:
             with container_deadline("execute"):
                 pid = await self._connection.request(messages.EXECUTE, prepared)
@@ -672,14 +670,6 @@ def _is_exiting(pid: int) -> bool:
     except OSError as error:
         return error.errno in (errno.ENOENT, errno.ESRCH)
     return False
-
-
-def _runtime_for_hooks() -> str:
-    """Return an external runtime. NVIDIA's devices have hooks, and `--gpus` should need no other option."""
-    if path := shutil.which("runc") or shutil.which("crun"):
-        return shlex.quote(path)
-    message = "the native runtime does not run hooks, which a CDI device needs: install runc or crun"
-    raise DriverError("start", message, kind=ErrorKind.NOT_IMPLEMENTED)
 
 
 def _read(path: str) -> str:

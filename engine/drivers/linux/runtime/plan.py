@@ -162,32 +162,55 @@ def _mount_plans(
     return mounts
 
 
+def native_only_feature(spec: Mapping[str, Any]) -> str:
+    """Return what only the native runtime can do for this spec, such as "a user namespace"; "" if there is nothing."""
+    linux = spec.get("linux") or {}
+    mounts = spec.get("mounts") or ()
+    if any(entry["type"] == "user" for entry in linux.get("namespaces") or ()):
+        return "a user namespace"
+    if any("subpath" in mount or "lowers" in mount for mount in mounts):
+        return "a mount of a subpath or of an image"
+    if any("uidMappings" in mount for mount in mounts):  # Some runtimes would ignore them.
+        return "idmap"
+    if linux.get("rootfsPropagation") == "shared":  # The runtime's mount namespace is a slave of the host's.
+        return "a bind with shared propagation (rslave works)"
+    return ""
+
+
+def runtime_for_hooks(spec: Mapping[str, Any]) -> str:
+    """Return the external runtime for a spec with hooks. NVIDIA's GPUs have some, and `--gpus` needs no other option.
+
+    Raises:
+        DriverError: NOT_IMPLEMENTED if none is installed, or if the spec also needs the native runtime.
+    """
+    if feature := native_only_feature(spec):
+        raise unsupported(f"{feature} together with a GPU or another device whose hooks need runc")
+    if path := shutil.which("runc") or shutil.which("crun"):
+        return shlex.quote(path)
+    message = "the native runtime does not run hooks, which this GPU or CDI device needs: install runc or crun"
+    raise DriverError("start", message, kind=ErrorKind.NOT_IMPLEMENTED)
+
+
 def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDrivers) -> ExternalRuntimePlan:
     """Return the plan of a start by an external OCI runtime.
 
     It has the runtime's config.json, and what the engine does itself: overlay, stdio, and removing the cgroup.
     """
     spec = launch.spec
+    if feature := native_only_feature(spec):
+        raise unsupported(f"{feature} with the runtime {launch.runtime}")
     linux = spec.get("linux") or {}
     cgroups_path = linux.get("cgroupsPath") or f"/docker/{launch.container_id}"
     path = cgroup_path(cgroups_path)
     bundle = f"{exec_root}/bundles/{launch.container_id}"
     namespaces = [dict(entry) for entry in linux.get("namespaces") or ()]
-    if any(entry["type"] == "user" for entry in namespaces):
-        raise unsupported(f"a user namespace with the runtime {launch.runtime}")
-    if any("subpath" in mount or "lowers" in mount for mount in spec.get("mounts") or ()):
-        raise unsupported(f"a mount of a subpath or of an image with the runtime {launch.runtime}")
-    if any("uidMappings" in mount for mount in spec.get("mounts") or ()):  # some would ignore them
-        raise unsupported(f"idmap with the runtime {launch.runtime}")
-    if linux.get("rootfsPropagation") == "shared":  # The runtime's mount namespace is a slave of the host's.
-        raise unsupported(f"a bind with shared propagation (rslave works) with the runtime {launch.runtime}")
     for entry in namespaces:
         if entry["type"] == "network" and launch.netns_fd >= 0:
             entry["path"] = bundle + "/netns"
     config = {
         **spec,
         "root": {**(spec.get("root") or {}), "path": bundle + "/rootfs"},
-        "process": {**spec["process"], "terminal": launch.stdio.tty},
+        "process": _external_process(spec["process"], launch.stdio, facts),
         "linux": {**linux, "cgroupsPath": cgroups_path if scope_of(cgroups_path) else path, "namespaces": namespaces},
     }
     if linux.get("seccomp"):
@@ -222,7 +245,7 @@ def rootfs_plan(rootfs: RootFilesystem, label: str) -> RootfsPlan:
     }
 
 
-def exec_plan(launch: ExecLaunch) -> ExecPlan:
+def exec_plan(launch: ExecLaunch, facts: HostFacts) -> ExecPlan:
     """Return the plan of an exec. The supervisor adds the container's seccomp filter."""
     return {
         "container_id": launch.container_id,
@@ -230,7 +253,7 @@ def exec_plan(launch: ExecLaunch) -> ExecPlan:
         "run": 0,
         "container_pid": launch.container_pid,
         "is_probe": launch.is_probe,
-        "document": msgspec.json.encode({**launch.process, "terminal": launch.stdio.tty}),
+        "document": msgspec.json.encode(_external_process(launch.process, launch.stdio, facts)),
         "keyring": keyring(launch.container_id),
         "oom_score_adj": launch.process.get("oomScoreAdj"),
         "process": process_plan(launch.process, Filter()),
@@ -312,7 +335,7 @@ def process_plan(process: Mapping[str, Any], filter_: Filter) -> ProcessPlan:
         "groups": list(user.get("additionalGids") or ()),
         "umask": user.get("umask", -1),
         "rlimits": [
-            (getattr(resource, entry["type"], RLIMIT_LOCKS), entry["soft"], entry["hard"])
+            (getattr(resource, entry["type"], RLIMIT_LOCKS), _signed(entry["soft"]), _signed(entry["hard"]))
             for entry in process.get("rlimits") or ()
         ],
         "bounding": _capability_mask(sets.get("bounding") or ()),
@@ -327,6 +350,23 @@ def process_plan(process: Mapping[str, Any], filter_: Filter) -> ProcessPlan:
         "seccomp_flags": filter_.flags,
         "seccomp_early": filter_.early,
     }
+
+
+def _signed(limit: int) -> int:
+    """Convert an unsigned rlimit for Python's `setrlimit`, which takes -1 for "unlimited"."""
+    return limit - 2**64 if limit >= 2**63 else limit
+
+
+def _external_process(process: Mapping[str, Any], stdio: Stdio, facts: HostFacts) -> dict[str, Any]:
+    """Return `process` for an external runtime, without capabilities that the engine lacks: runc would fail."""
+    sets = {
+        kind: [name for name in names if _capability_mask([name]) & facts.capabilities]
+        for kind, names in (process.get("capabilities") or {}).items()
+    }
+    document = {**process, "capabilities": sets, "terminal": stdio.tty}
+    if stdio.tty and stdio.height and stdio.width:
+        document["consoleSize"] = {"height": stdio.height, "width": stdio.width}
+    return document
 
 
 def _capability_mask(names: Iterable[str]) -> int:

@@ -198,6 +198,12 @@ def inotify_remove(fd: int, watch: int) -> None:
     _libc.inotify_rm_watch(fd, watch)
 
 
+def own_capabilities() -> int:
+    """Return the permitted capabilities of this process, as a bit mask."""
+    with open("/proc/self/status", "rb") as status:
+        return int(status.read().partition(b"\nCapPrm:")[2].split()[0], 16)
+
+
 def close_all_but(keep_fds: set[int]) -> None:
     """Close all descriptors except `kept`."""
     first = 0

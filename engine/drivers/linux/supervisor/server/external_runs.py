@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import os
-import socket
 
 from ..init.child import Stdio
 from . import external_runtime
@@ -41,7 +40,10 @@ class ExternalRuns:
         """Containers whose checkpoint is in progress, each with the functions that wait for its end."""
 
     def start(self, caller: Call, plan: ExternalRuntimePlan) -> None:
-        """Start a container's first process. `caller` gets the reply."""
+        """Start a container's first process. `caller` gets the reply.
+
+        The runtime gets `create` and then `start`, as from containerd. Wrappers such as NVIDIA's do not know `run`.
+        """
         container_id = plan["container_id"]
         process = Process(container_id, "", plan["run"], plan["stdio"])
         process.group = plan["cgroup"]
@@ -52,11 +54,11 @@ class ExternalRuns:
         process.callers.append(caller)
         netns = process.take_descriptors(caller.fds)
 
-        verb = "run"
+        verb = "create"
         options = ["--bundle", bundle.path]
         if folder := plan["checkpoint"]:
             verb = "restore"
-            options = options + bundle.criu_options(folder)
+            options += ["--detach", *bundle.criu_options(folder)]
 
         def begin() -> None:
             try:
@@ -82,7 +84,7 @@ class ExternalRuns:
         document = f"{target.bundle.path}/{process.exec_id}.json"
         with open(document, "wb") as file:
             file.write(plan["document"])
-        self._run(process, target.bundle, "exec", process.exec_id, ["--process", document], None, -1)
+        self._run(process, target.bundle, "exec", process.exec_id, ["--detach", "--process", document], None, -1)
 
     def checkpoint(self, plan: CheckpointPlan, done: Callable[[str | None], None]) -> None:
         """Save a container's processes. `done` gets None, or the log of a failure. Idempotent. Raises OSError."""
@@ -153,14 +155,28 @@ class ExternalRuns:
             for fd in child_fds:
                 os.close(fd)
         self._table.enter(process)
-        self._table.helpers[pid] = lambda status: self._on_end(process, bundle, tag, console, status)
 
-    def _on_end(
-        self, process: Process, bundle: external_runtime.Bundle, tag: str, console: socket.socket | None, status: int
-    ) -> None:
-        if console is not None:
-            process.master = external_runtime.receive_pty_master(console)
-            console.close()
+        def ended(status: int) -> None:
+            if console is not None:
+                process.master = external_runtime.receive_pty_master(console)
+                console.close()
+            if verb == "create" and not status:
+                self._start_created(process, bundle)
+            else:
+                self._on_end(process, bundle, tag, status)
+
+        self._table.helpers[pid] = ended
+
+    def _start_created(self, process: Process, bundle: external_runtime.Bundle) -> None:
+        stdio = Stdio(self._null, self._null, self._null)
+        try:
+            pid = external_runtime.fork_runtime(bundle.start_command(), stdio, self._settings, bundle, None, -1)
+        except OSError as error:
+            self._table.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
+        else:
+            self._table.helpers[pid] = lambda status: self._on_end(process, bundle, "init", status)
+
+    def _on_end(self, process: Process, bundle: external_runtime.Bundle, tag: str, status: int) -> None:
         process.pid = 0 if status else bundle.pid(tag)
         if process.pid:
             self._table.adopt(process)

@@ -59,11 +59,15 @@ class Bundle:
             os.rmdir(self.path)
 
     def command(self, verb: str, tag: str, *options: str, terminal: bool = False) -> list[str]:
-        """Return a command line. `tag` distinguishes the files of execs from those of the first process."""
+        """Return a command that creates a process. `tag` distinguishes the files of execs from those of the first."""
         files = ["--pid-file", f"{self.path}/{tag}.pid"]
         if terminal:
             files += ["--console-socket", f"{tag}.sock"]  # relative to the bundle, because socket paths must be short
-        return [*self._base(tag), verb, "--detach", *files, *options, self.container_id]
+        return [*self._base(tag), verb, *options, *files, self.container_id]
+
+    def start_command(self) -> list[str]:
+        """Return the command that lets a created container execute its program."""
+        return [*self._base("init"), "start", self.container_id]
 
     def checkpoint_command(self, plan: CheckpointPlan) -> list[str]:
         options = self.criu_options(plan["draft"]) + ([] if plan["exits"] else ["--leave-running"])

@@ -36,7 +36,7 @@ class NativeRuns:
         self._capabilities = 0
 
     def prepare(self) -> None:
-        self._capabilities = _own_capabilities()
+        self._capabilities = kernel.own_capabilities()
 
     def start(self, fds: list[int], plan: ContainerPlan) -> Process:
         """Begin a container's first process. Raises OSError."""
@@ -134,11 +134,3 @@ def _may_trace(capabilities: int, *, has_user_namespace: bool) -> bool:
     Processes with the host's privileges do not count, because they have access to the whole kernel anyway.
     """
     return bool(capabilities & CAP_SYS_PTRACE) and (has_user_namespace or not capabilities & CAP_SYS_MODULE)
-
-
-def _own_capabilities() -> int:
-    with open("/proc/self/status") as status:
-        for line in status:
-            if line.startswith("CapPrm:"):
-                return int(line[7:], 16)
-    return 0
