@@ -1,7 +1,7 @@
 #!/bin/sh
 # Fetch programs for the tests into .tools/. They are not installed, because their packages would start services.
 #   docker-registry   a registry on loopback
-#   runc, crun        foreign OCI runtimes
+#   runc, crun        foreign OCI runtimes, and the JSON schema of their configuration
 #   docker            the CLI, unless one of version 28 is on PATH; version 26 if no newer one can be fetched
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   a current Compose from conda-forge, if the machine has micromamba: Debian's has no `pre_start` hooks
@@ -35,7 +35,7 @@ fetch() { # package, a file it must bring
         [ -d "$folder" ] && mkdir -p "$tools/usr/lib" && cp -a "$folder" "$tools/usr/lib/"
     done
     # Libraries and programs only: no units, no configuration.
-    for part in usr/bin usr/sbin usr/lib usr/libexec; do
+    for part in usr/bin usr/sbin usr/lib usr/libexec usr/share/gocode; do
         [ -d "$work/root/$part" ] && mkdir -p "$tools/$part" && cp -a "$work/root/$part/." "$tools/$part/"
     done
     rm -rf "$work"
@@ -136,6 +136,7 @@ fetch runc usr/sbin/runc
 fetch libyajl2 "usr/lib/$(uname -m)-linux-gnu/libyajl.so.2"
 fetch crun usr/bin/crun
 ln -sf ../sbin/runc "$tools/usr/bin/runc"
+fetch golang-github-opencontainers-specs-dev usr/share/gocode/src/github.com/opencontainers/runtime-spec/schema
 
 libraries="usr/lib/$(uname -m)-linux-gnu"
 lacks() { # program, a library

@@ -60,3 +60,7 @@ class HostDevices(Protocol):
     async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
         """Return the CDI specifications in these folders, and a sentence for each invalid file."""
         ...
+
+    async def programs(self, names: Sequence[str]) -> dict[str, str]:
+        """Return the paths of those of these vendors' programs that are on the engine's PATH, by name."""
+        ...

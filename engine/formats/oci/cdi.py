@@ -1,30 +1,36 @@
 """The Container Device Interface: devices by name, such as `nvidia.com/gpu=0`, as edits of an OCI spec. Pure.
 
-Source: github.com/cncf-tags/container-device-interface, SPEC.md; moby daemon/cdi.go, devices_nvidia_linux.go.
+Source: github.com/cncf-tags/container-device-interface, SPEC.md and pkg/cdi/container-edits.go.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable
+from typing import Annotated, Any, Literal
 
 import msgspec
 
-from engine.aggregates.values.container.config import DeviceRequest
-from engine.lib.errors import Reason, Rejected, ResourceUnavailableError
-
-GPU_KINDS = {"nvidia": "nvidia.com/gpu", "amd": "amd.com/gpu"}
+_Id = Annotated[int, msgspec.Meta(ge=0, lt=2**32 - 1)]
+_DeviceNumber = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
 
 
 class Node(msgspec.Struct, frozen=True, rename="camel"):
-    """A device node. Its type and numbers are those of the host's node."""
+    """A device node. Without `uid` or `gid`, it belongs to the container's user or group."""
 
     path: str
     host_path: str = ""
-    permissions: str = "rwm"
-    file_mode: int | None = None
-    uid: int | None = None
-    gid: int | None = None
+    type: Literal["", "b", "c", "u", "p"] = ""
+    major: _DeviceNumber = 0
+    minor: _DeviceNumber = 0
+    permissions: str = ""
+    file_mode: _Id | None = None
+    uid: _Id | None = None
+    gid: _Id | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it can be created although the host lacks it. Otherwise it gets the type and numbers from there."""
+        return self.type == "p" or bool(self.type and self.major)
 
 
 class Mount(msgspec.Struct, frozen=True, rename="camel"):
@@ -39,7 +45,7 @@ class Mount(msgspec.Struct, frozen=True, rename="camel"):
 class Hook(msgspec.Struct, frozen=True, rename="camel"):
     """An OCI hook, which runs at the stage `hook_name`."""
 
-    hook_name: str
+    hook_name: Literal["prestart", "createRuntime", "createContainer", "startContainer", "poststart", "poststop"]
     path: str
     args: tuple[str, ...] = ()
     env: tuple[str, ...] = ()
@@ -81,41 +87,31 @@ def by_name(specifications: Iterable[Specification]) -> dict[str, tuple[Edits, E
     }
 
 
-def resolve(requests: Iterable[DeviceRequest], devices: Mapping[str, Sequence[Edits]]) -> tuple[Edits, ...]:
-    """Return the edits for `--device NAME` and `--gpus`, each once. Raises Rejected(INVALID)."""
-    names = [name for request in requests for name in _names(request, devices)]
-    if missing := [name for name in names if name not in devices]:
-        message = f"CDI device injection failed: unresolvable CDI devices {', '.join(missing)}"
-        raise ResourceUnavailableError(Reason.INVALID, message)
-    return tuple(dict.fromkeys(edits for name in names for edits in devices[name]))
-
-
-def _names(request: DeviceRequest, devices: Mapping[str, object]) -> Sequence[str]:
-    if request.driver == "cdi":
-        return request.device_ids or ()
-    if request.count and request.device_ids:
-        raise Rejected(Reason.INVALID, "cannot set both Count and DeviceIDs on device request")
-    wants_gpus = any("gpu" in group for group in request.capabilities or ())
-    for driver, kind in GPU_KINDS.items():
-        if wants_gpus and request.driver in ("", driver) and any(name.startswith(f"{kind}=") for name in devices):
-            counted = ["all"] if request.count < 0 else map(str, range(min(request.count, len(devices) + 1)))
-            return [f"{kind}={device_id}" for device_id in request.device_ids or counted]
-    capabilities = " ".join(f"[{' '.join(group)}]" for group in request.capabilities or ())
-    raise ResourceUnavailableError(
-        Reason.INVALID, f'could not select device driver "{request.driver}" with capabilities: [{capabilities}]'
+def merge(edits: Iterable[Edits]) -> Edits:
+    """Return edits that do what all of these do, each of them once."""
+    distinct = dict.fromkeys(edits)
+    return Edits(
+        env=tuple(variable for part in distinct for variable in part.env),
+        device_nodes=tuple(node for part in distinct for node in part.device_nodes),
+        mounts=tuple(mount for part in distinct for mount in part.mounts),
+        hooks=tuple(hook for part in distinct for hook in part.hooks),
+        additional_gids=tuple(gid for part in distinct for gid in part.additional_gids),
     )
 
 
+def mount_entry(mount: Mount) -> dict[str, Any]:
+    """Return a mount as an entry of an OCI spec."""
+    options = list(mount.options or (("rbind",) if mount.type == "bind" else ()))
+    return {"destination": mount.container_path, "source": mount.host_path, "type": mount.type, "options": options}
+
+
 def apply(spec: dict[str, Any], edits: Edits) -> None:
-    """Change a spec. Device nodes are not added here, because they need facts of the host."""
+    """Add variables, groups and hooks to a spec. Nodes and mounts are not added here, because others compete."""
     process = spec["process"]
     process["env"] = list({variable.partition("=")[0]: variable for variable in (*process["env"], *edits.env)}.values())
-    groups = (*process["user"].get("additionalGids", ()), *filter(None, edits.additional_gids))
-    process["user"]["additionalGids"] = list(dict.fromkeys(groups))
-    for mount in edits.mounts:
-        options = list(mount.options or (("rbind",) if mount.type == "bind" else ()))
-        entry = {"destination": mount.container_path, "source": mount.host_path, "type": mount.type, "options": options}
-        spec["mounts"].append(entry)
+    if groups := (*process["user"].get("additionalGids", ()), *filter(None, edits.additional_gids)):
+        process["user"]["additionalGids"] = list(dict.fromkeys(groups))
     for hook in edits.hooks:
-        call = {"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout}
+        fields = {"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout}
+        call = {name: value for name, value in fields.items() if value}
         spec.setdefault("hooks", {}).setdefault(hook.hook_name, []).append(call)

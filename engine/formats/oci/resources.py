@@ -22,7 +22,7 @@ class DeviceNode(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         path: The device's path in the container.
-        kind: `c` or `b`.
+        kind: `c`, `b`, or `p` for a FIFO.
         access: Characters of `rwm`.
     """
 
@@ -151,7 +151,7 @@ def device_rules(rules: Sequence[str], nodes: Sequence[DeviceNode], *, privilege
         return [{"allow": True, "access": "rwm"}]
     result: list[dict[str, object]] = [{"allow": False, "access": "rwm"}]
     result += [_device_rule(*rule) for rule in DEFAULT_DEVICE_RULES]
-    result += [_device_rule(node.kind, node.major, node.minor, node.access) for node in nodes]
+    result += [_device_rule(node.kind, node.major, node.minor, node.access) for node in nodes if node.kind != "p"]
     for text in rules:
         match = _RULE.fullmatch(text)
         if match is None:

@@ -27,7 +27,7 @@ from engine.aggregates.values.container.security import (
 )
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.sysctls import dotted
-from engine.formats.oci import id_mappings, resources, seccomp, user_namespace
+from engine.formats.oci import cdi, id_mappings, resources, seccomp, user_namespace
 from engine.formats.oci.resources import DeviceNode
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat.strconv import FALSE
@@ -114,6 +114,7 @@ class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         env: The variables, decrypted.
         files: The host paths of generated files, by their path in the container.
+        edits: What its device requests add, except the nodes, which are among `devices`.
         is_egress_restricted: An egress list applies to its network namespace.
     """
 
@@ -128,6 +129,7 @@ class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
     devices: tuple[DeviceNode, ...]
     traits: HostTraits
     device_numbers: resources.DeviceNumbers = {}
+    edits: cdi.Edits = cdi.Edits()
     selinux: SecurityLabels | None = None
     is_egress_restricted: bool = False
 
@@ -150,6 +152,7 @@ def build_spec(inputs: SpecInput) -> dict[str, Any]:
     }
     if host.annotations:
         spec["annotations"] = dict(host.annotations)
+    cdi.apply(spec, inputs.edits)
     traits = inputs.traits
     if traits.in_user_namespace:
         nodes = device_nodes(inputs.devices)
@@ -257,24 +260,37 @@ def no_new_privileges(host: HostConfig, traits: HostTraits) -> bool:
 
 
 def mounts(inputs: SpecInput) -> list[dict[str, object]]:
-    """Return Docker's own mounts, then generated files and the user's mounts, by the depth of their destination.
+    """Return the mounts of Docker and of CDI devices, then generated files and the user's mounts, by their depth.
 
-    A user's mount replaces the default at the same destination.
+    A later mount replaces one of Docker or of a device at the same destination.
     """
     destinations = {point.destination for point in inputs.mounts} | set(inputs.host.tmpfs or {})
-    defaults = [mount for mount in _defaults(inputs) if mount["destination"] not in destinations]
+    by_destination = {mount["destination"]: mount for mount in (*_defaults(inputs), *_device_mounts(inputs))}
+    defaults = [mount for destination, mount in by_destination.items() if destination not in destinations]
     if "/dev" in destinations:  # A user's /dev replaces all default mounts below /dev.
         defaults = [mount for mount in defaults if not mount["destination"].startswith("/dev/")]
     additional = [_mount(point, inputs.traits) for point in inputs.mounts]
     files = [_bind(path, source) for path, source in inputs.files.items() if path not in destinations]
-    if inputs.host.readonly_rootfs:  # These files are part of the root file system.
-        files = [{**file, "options": [*file["options"], "ro"]} for file in files]
-    additional += files
+    additional += _as_part_of_root(files, inputs.host)
     if uses_init(inputs):
         source = inputs.traits.init_path
         additional.append({"destination": INIT_PATH, "type": "bind", "source": source, "options": ["bind", "ro"]})
     # A volume at /etc contains the generated /etc/hosts, as in moby's order.
-    return defaults + sorted(additional, key=lambda mount: mount["destination"].count("/"))
+    return defaults + sorted(additional, key=_depth)
+
+
+def _depth(mount: Mapping[str, Any]) -> int:
+    destination: str = mount["destination"]
+    return destination.count("/")
+
+
+def _as_part_of_root(entries: list[dict[str, Any]], host: HostConfig) -> list[dict[str, Any]]:
+    """Make mounts read-only if the root file system is."""
+    return [{**entry, "options": [*entry["options"], "ro"]} for entry in entries] if host.readonly_rootfs else entries
+
+
+def _device_mounts(inputs: SpecInput) -> list[dict[str, Any]]:
+    return _as_part_of_root(sorted(map(cdi.mount_entry, inputs.edits.mounts), key=_depth), inputs.host)
 
 
 def _defaults(inputs: SpecInput) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""Looks up the devices of the host that a container asks for, by path or through CDI."""
+"""Looks up the devices of the host that a container asks for, by path or through a driver."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from collections.abc import Sequence
 import msgspec
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.config import Device, HostConfig, Resources
+from engine.aggregates.values.container.config import Device, DeviceRequest, HostConfig, Resources
 from engine.aggregates.values.container.security import is_privileged_inside, is_privileged_on_host
 from engine.drivers.interfaces.identities import HostDevices
-from engine.formats.oci import cdi
+from engine.formats.oci import cdi, device_requests
 from engine.formats.oci.resources import DeviceNode, limited_devices
+from engine.lib.errors import DriverError
 
 SANDBOX_DEVICES = ("/dev/net/tun",)
 """The devices of the host that every sandbox gets."""
@@ -20,15 +21,23 @@ PUBLIC_DEVICES = ("/dev/fuse", "/dev/net/tun")
 
 
 class ContainerDevices:
-    """Finds the devices of containers. Methods raise DriverError, or Rejected for an unknown CDI device."""
+    """Finds the devices of containers. Methods raise DriverError, or Rejected for a request that no driver serves."""
 
     def __init__(self, devices: HostDevices, cdi_spec_dirs: Sequence[str]) -> None:
         self._devices = devices
         self._cdi_spec_dirs = cdi_spec_dirs
 
-    async def nodes(self, state: ContainerState, edits: tuple[cdi.Edits, ...]) -> tuple[DeviceNode, ...]:
-        """Return the device nodes that a container gets, given its `cdi_edits`."""
-        return (*await self._requested_nodes(state), *await self._cdi_nodes(edits))
+    async def nodes(self, state: ContainerState, edits: cdi.Edits, user: tuple[int, int]) -> tuple[DeviceNode, ...]:
+        """Return the device nodes that a container gets. Of several with the same path, the first is created.
+
+        Args:
+            state: The container.
+            edits: Those of its device requests. CDI lets a later node replace an earlier one, and any other device.
+            user: The host's uid and gid of the container's user.
+        """
+        by_path = {node.path: node for node in edits.device_nodes}
+        cdi_nodes = [found for node in by_path.values() for found in await self._cdi_nodes(node, user)]
+        return (*cdi_nodes, *await self._requested_nodes(state))
 
     async def numbers(self, resources: Resources) -> dict[str, tuple[int, int]]:
         """Return the major and minor number of each block device that has a limit, by its path."""
@@ -38,29 +47,35 @@ class ContainerDevices:
         """Check that the devices which a container names exist."""
         for device in _mappings(state.host):
             await self._devices.find(device.path_on_host, device.path_in_container, device.cgroup_permissions)
-        await self.cdi_edits(state)
+        await self.edits(state.host.device_requests or ())
 
-    async def cdi_edits(self, state: ContainerState) -> tuple[cdi.Edits, ...]:
-        """Return the edits of CDI devices. Their specifications are read at each start, because a boot changes them."""
-        if not state.host.device_requests:
-            return ()
+    async def edits(self, requests: Sequence[DeviceRequest]) -> cdi.Edits:
+        """Return the edits for GPUs and CDI devices. The host is read at each start, because a boot changes it."""
+        if not requests:
+            return cdi.Edits()
         specifications, _ = await self._devices.specifications(self._cdi_spec_dirs)
-        return cdi.resolve(state.host.device_requests, cdi.by_name(specifications))
+        programs = await self._devices.programs(device_requests.PROGRAMS)
+        return device_requests.resolve(requests, cdi.by_name(specifications), programs)
 
-    async def _cdi_nodes(self, edits: tuple[cdi.Edits, ...]) -> list[DeviceNode]:
-        nodes: dict[str, DeviceNode] = {}
-        for requested in (node for edit in edits for node in edit.device_nodes):
-            overrides = {
-                "mode": requested.file_mode and requested.file_mode & 0o777,
-                "uid": requested.uid,
-                "gid": requested.gid,
-            }
-            changes = {key: value for key, value in overrides.items() if value is not None}
-            for node in await self._devices.find(
-                requested.host_path or requested.path, requested.path, requested.permissions
-            ):
-                nodes[node.path] = msgspec.structs.replace(node, **changes)
-        return list(nodes.values())
+    async def _cdi_nodes(self, node: cdi.Node, user: tuple[int, int]) -> list[DeviceNode]:
+        """Return what a specification says about a node, completed from the host's."""
+        source = node.host_path or node.path
+        access = node.permissions or "rwm"
+        try:
+            found = await self._devices.find(source, node.path, access)
+        except DriverError:
+            if not node.is_complete:
+                raise
+            found = (DeviceNode(path=node.path, source=source, kind="", major=0, minor=0, mode=0o666, access=access),)
+        specified: dict[str, object] = {
+            "uid": user[0] if node.uid is None else node.uid,
+            "gid": user[1] if node.gid is None else node.gid,
+        }
+        if node.file_mode is not None:
+            specified["mode"] = node.file_mode & 0o777
+        if node.is_complete:
+            specified |= {"kind": "c" if node.type == "u" else node.type, "major": node.major, "minor": node.minor}
+        return [msgspec.structs.replace(device, **specified) for device in found]
 
     async def _requested_nodes(self, state: ContainerState) -> tuple[DeviceNode, ...]:
         """Return the requested devices; privileged containers also get all devices of the host, or the harmless."""

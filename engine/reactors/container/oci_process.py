@@ -18,7 +18,7 @@ from engine.aggregates.container.shared_namespaces import Kind, check_namespace_
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.system.id_ranges import STREAM_KEY
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
-from engine.aggregates.values.container.id_map import ALL_IDS, NO_RANGE, IdMap, own_range, with_owner
+from engine.aggregates.values.container.id_map import ALL_IDS, NO_RANGE, IdMap, outside, own_range, with_owner
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import apparmor_profile, has_own_range
 from engine.aggregates.values.container.selinux import SecurityLabels
@@ -62,6 +62,7 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
         env: The environment, decrypted.
         files: The host paths of generated files, by their path in the container.
         shared: Namespaces of others to join.
+        edits: What its device requests add besides `devices`.
     """
 
     owner_id: str
@@ -73,6 +74,7 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
     shared: oci.Shared
     mounts: tuple[MountPoint, ...] = ()
     devices: tuple[DeviceNode, ...] = ()
+    edits: cdi.Edits = cdi.Edits()
     selinux: SecurityLabels | None = None
 
 
@@ -117,6 +119,7 @@ class ProcessSpecs:
             files=process.files,
             shared=process.shared,
             devices=process.devices,
+            edits=process.edits,
             traits=self._traits,
             selinux=process.selinux,
             is_egress_restricted=is_egress_restricted(process.host, lambda other: self._store.container(other).host),
@@ -136,7 +139,8 @@ class ProcessSpecs:
         sandboxing: Sandboxing,
     ) -> dict[str, Any]:
         """Return the OCI runtime spec for a start. Raises like `of_process`."""
-        edits = await self._devices.cdi_edits(state)
+        edits = await self._devices.edits(state.host.device_requests or ())
+        node_owner = await self._user_on_host(state, rootfs) if edits.device_nodes else (0, 0)
         process = ProcessInput(
             owner_id=state.container_id,
             config=state.config,
@@ -150,16 +154,21 @@ class ProcessSpecs:
             },
             shared=self._shared(state, sandboxing),
             mounts=mounts,
-            devices=await self._devices.nodes(state, edits),
+            devices=await self._devices.nodes(state, edits, node_owner),
+            edits=edits,
             selinux=self._labels(state),
         )
         if process.selinux:
             await self._relabel(process, process.selinux)
         spec = await self.of_process(process)
         await ids.add_to_spec(spec, state, self.id_map(state), process.files, self._paths)
-        for edit in edits:
-            cdi.apply(spec, edit)
         return spec
+
+    async def _user_on_host(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[int, int]:
+        """Return the host's uid and gid of a container's user. An id that is not mapped fails the start later."""
+        user = await self._identities.resolve(state.config.user, (), rootfs)
+        id_map = self.id_map(state) or ALL_IDS
+        return outside(id_map.uids, user.uid) or 0, outside(id_map.gids, user.gid) or 0
 
     def _labels(self, state: ContainerState) -> SecurityLabels | None:
         """Return the container's SELinux labels, unless SELinux was turned off since it was created."""

@@ -102,6 +102,9 @@ class NoDevices:
     async def specifications(self, folders: object) -> tuple[list[object], list[str]]:
         return [], []
 
+    async def programs(self, names: object) -> dict[str, str]:
+        return {}
+
     async def numbers(self, path: str) -> tuple[int, int]:
         await trio.lowlevel.checkpoint()
         return 8, 0

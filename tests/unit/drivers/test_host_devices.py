@@ -8,7 +8,7 @@ import pytest
 
 from engine.aggregates.values.container.config import DeviceRequest
 from engine.drivers.linux.host.devices import LinuxHostDevices
-from engine.formats.oci import cdi
+from engine.formats.oci import device_requests
 from engine.lib.errors import DriverError, Rejected
 from engine.planning.container.start_failures import is_transient
 
@@ -21,5 +21,5 @@ async def test_a_start_is_tried_again_while_a_folder_has_no_devices_yet(tmp_path
 
 def test_a_start_is_tried_again_while_the_gpus_have_no_specification_yet() -> None:
     with pytest.raises(Rejected, match="could not select device driver") as failure:
-        cdi.resolve([DeviceRequest(count=-1, capabilities=(("gpu",),))], {})
+        device_requests.resolve([DeviceRequest(count=-1, capabilities=(("gpu",),))], {}, {})
     assert is_transient(failure.value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 from collections.abc import Sequence
 from functools import partial
@@ -63,6 +64,9 @@ class LinuxHostDevices:
     async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
         existing = list(filter(os.path.isdir, folders))
         return await trio.to_thread.run_sync(_specifications, existing) if existing else ([], [])
+
+    async def programs(self, names: Sequence[str]) -> dict[str, str]:
+        return await trio.to_thread.run_sync(lambda: {name: path for name in names if (path := shutil.which(name))})
 
     async def all(self) -> tuple[DeviceNode, ...]:
         return tuple(_node(node, path, path, "rwm") for path, node in _walk("/dev"))
