@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import posixpath
+import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import httpx
+import msgspec
 
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
+from engine.aggregates.values.container.config import DeviceRequest
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.cli.migration import units
 from engine.cli.migration.client import get, parse_response, texts
@@ -21,8 +24,12 @@ from engine.cli.migration.places import Mounts, Places
 from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
 from engine.cli.migration.trees import real_path
-from engine.config.daemon import ConfigError
+from engine.config.daemon import ConfigError, DaemonConfig
+from engine.drivers.linux.host.devices import LinuxHostDevices
+from engine.drivers.linux.runtime.plan import runtime_for_hooks
+from engine.lib.errors import DriverError, Rejected
 from engine.lib.files import exists
+from engine.reactors.container.devices import ContainerDevices
 
 
 async def check_disks(ishmael: httpx.AsyncClient) -> None:
@@ -132,6 +139,52 @@ def changed_by_start(containers: Containers) -> Iterator[str]:
         known = {*(container["Config"].get("ExposedPorts") or ()), *(container["NetworkSettings"].get("Ports") or ())}
         for port in sorted({*(host.get("PortBindings") or ())} - known):
             yield f"container {name} has a binding for the port {port}, which Docker ignores and Ishmael publishes"
+
+
+async def unstartable(containers: Containers, config: DaemonConfig) -> list[str]:
+    """Return a sentence for each container that would not start with its OCI runtime or its GPU.
+
+    The import itself refuses a runtime that `config` lacks.
+    """
+    devices = ContainerDevices(LinuxHostDevices(), config.cdi_spec_dirs)
+    lines = []
+    for name, container in containers.items():
+        try:
+            reason = await _obstacle_to_start(container, config, devices)
+        except (DriverError, Rejected) as error:
+            reason = error.message
+        if reason:
+            lines.append(f"container {name} would not start: {reason}")
+    return lines
+
+
+async def _obstacle_to_start(container: Document, config: DaemonConfig, devices: ContainerDevices) -> str:
+    host = container["HostConfig"]
+    edits = await devices.edits(msgspec.convert(host.get("DeviceRequests") or (), tuple[DeviceRequest, ...]))
+    if runtime := config.runtimes.get(host.get("Runtime", "")):
+        if not shutil.which(runtime.path):
+            return f"its runtime {host['Runtime']} needs the program {runtime.path}, which is not installed"
+        needs_external_runtime = f"the runtime {host['Runtime']}"
+    elif edits.hooks:
+        runtime_for_hooks({})
+        needs_external_runtime = "a GPU or another device whose hooks need runc"
+    else:
+        return ""
+    feature = _native_only_feature(container, config)
+    return feature and f"Ishmael cannot combine {feature} with {needs_external_runtime}"
+
+
+def _native_only_feature(container: Document, config: DaemonConfig) -> str:
+    """Like `plan.native_only_feature`, for those features that Docker has too."""
+    host = container["HostConfig"]
+    if config.userns_remap and host.get("UsernsMode") != "host":
+        return "a user namespace"
+    for mount in host.get("Mounts") or ():
+        if mount["Type"] == "image" or (mount.get("VolumeOptions") or {}).get("Subpath"):
+            return "a mount of a subpath or of an image"
+    if any(mount.get("Propagation") in ("shared", "rshared") for mount in container["Mounts"]):
+        return "a bind with shared propagation"
+    return ""
 
 
 def deleted_by_stop(containers: Containers) -> list[str]:

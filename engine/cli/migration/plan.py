@@ -79,11 +79,13 @@ async def make_plan(
     plan.outdated -= {ref for ref in plan.failed if ref.kind is ObjectKind.VOLUME}
     plan.notes += tried.notes
     plan.notes.append(f"programs on the host that read {source.root.path}, such as backups, go on reading old files")
+    in_docker = await containers.inspect_all(docker)
     plan.warnings += [
         *(f"{ref} cannot be imported, and stays behind: {reason}" for ref, reason in plan.failed.items()),
         *(f"{ref} is left in Ishmael from an earlier migration, and is removed" for ref in texts(plan.outdated)),
         *tried.warnings,
-        *checks.changed_by_start(await containers.inspect_all(docker)),
+        *checks.changed_by_start(in_docker),
+        *await checks.unstartable(in_docker, config),
         *await checks.binds_into(docker, source),
         *await checks.shared_files(docker, source),
     ]

@@ -39,7 +39,7 @@ from engine.cli.migration.places import Places
 from engine.cli.migration.reading import describe_root, fingerprint
 from engine.cli.migration.source import DockerObjects
 from engine.config import options
-from engine.config.daemon import ConfigError, DaemonConfig
+from engine.config.daemon import ConfigError, DaemonConfig, RuntimeConfig
 from engine.drivers.linux import mountinfo
 from engine.lib.errors import DriverError
 from engine.planning.imports import ImportStatus
@@ -757,6 +757,29 @@ def test_a_running_container_that_would_start_on_other_files_or_with_more_ports_
     app["Mounts"] = [{"Type": "bind", "Source": str(path)} for path in (tmp_path, tmp_path / "moved")]
     folder, device, port = checks.changed_by_start(by_name(app))
     assert ("/moved, which is gone" in folder, "/stick" in device, "5432/tcp" in port) == (True, True, True)
+
+
+async def test_a_container_whose_runtime_or_gpu_would_not_work_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gpus = [{"Driver": "", "Count": -1, "DeviceIDs": None, "Capabilities": [["gpu"]], "Options": {}}]
+    present = by_name(
+        container("plain", Runtime="runc") | {"Mounts": []},
+        container("wrapped", Runtime="nvidia") | {"Mounts": []},
+        container("gpu", DeviceRequests=gpus) | {"Mounts": []},
+        container("fuse", DeviceRequests=gpus) | {"Mounts": [{"Type": "bind", "Propagation": "rshared"}]},
+    )
+    config = DaemonConfig(runtimes={"nvidia": RuntimeConfig(path="nvidia-container-runtime")}, cdi_spec_dirs=())
+    monkeypatch.setenv("PATH", str(tmp_path))
+    wrapped, gpu, _ = await checks.unstartable(present, config)
+    assert "needs the program nvidia-container-runtime, which is not installed" in wrapped
+    assert gpu.startswith("container gpu would not start: could not select device driver")
+    for program in ("nvidia-container-runtime", "nvidia-container-runtime-hook"):
+        (tmp_path / program).touch(0o755)
+    assert "install runc or crun" in (await checks.unstartable(present, config))[0]
+    (tmp_path / "runc").touch(0o755)
+    (fuse,) = await checks.unstartable(present, config)
+    assert "container fuse would not start: Ishmael cannot combine a bind with shared propagation with a GPU" in fuse
 
 
 async def test_the_way_back_can_end_without_a_container_that_does_not_start(
