@@ -25,6 +25,8 @@ from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec,
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.formats.oci import spec as oci
 from tests.deadlines import DEADLINE_S
+from tests.support.servers.recording_runc import IS_DEFAULT_RUNTIME
+from tests.support.servers.registry import tool
 
 PASSWD = "root:x:0:0:root:/root:/bin/sh\nsailor:x:1000:1000::/home/sailor:/bin/sh\n"
 GROUP = "root:x:0:\nsailor:x:1000:\ncrew:x:2000:sailor\n"
@@ -68,7 +70,7 @@ class RuntimeFixture:
         stdio: Stdio | None = None,
         log: Mapping[str, str] | None = None,
         log_driver: str = "json-file",
-        runtime: str = "native",
+        runtime: str = "",
     ) -> Launch:
         container_id = secrets.token_hex(32)
         place = self.directory / "rootfs" / container_id
@@ -100,7 +102,7 @@ class RuntimeFixture:
             rootfs=RootFilesystem(lowers=(str(self.layer),), upper=str(place / "upper"), work=str(place / "work")),
             stdio=stdio,
             log=self.log_of(container_id, log_driver, log or {}),
-            runtime=runtime,
+            runtime=runtime or (tool("runc") if IS_DEFAULT_RUNTIME else "native"),
         )
 
     def log_of(self, container_id: str, driver: str, options: Mapping[str, str]) -> LogSpec:

@@ -36,6 +36,7 @@ from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody, parents
 from tests.support.servers import loop_io
 from tests.support.servers.fork_server import PYTHON, ForkedProcess, ForkServer
+from tests.support.servers.recording_runc import IS_DEFAULT_RUNTIME, RecordingRunc
 from tests.support.servers.registry import tool
 
 START_S = 120.0 * PATIENCE
@@ -266,6 +267,8 @@ class Engine(Daemon):
         self.failures: list[str] = []
         self.layout: layouts.Layout | None = None
         """The disks in its data root, which `close` checks and removes."""
+        self.runc = RecordingRunc(self.root / "runc") if IS_DEFAULT_RUNTIME else None
+        """Its default runtime, if that is not the native one."""
         self.made.append(self)
         if not self._is_guest:
             add_namespace(self.name)
@@ -276,6 +279,7 @@ class Engine(Daemon):
         sees_machines_config = "/etc" not in self.covers and os.path.exists(DEFAULT_CONFIG_FILE)
         return [
             *(("--config-file", os.devnull) if sees_machines_config else ()),
+            *((f"--add-runtime=runc={self.runc.path}", "--default-runtime=runc") if self.runc else ()),
             "-H", f"unix://{self.socket}", "--data-root", str(self.root / "data"),
             "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"), *self.flags,
         ]  # fmt: skip
@@ -339,7 +343,7 @@ class Engine(Daemon):
                 self.process.kill()
                 self.process.wait()
             self.end_supervisor()
-            self.failures = self.supervisor_failures() + self.stalls()
+            self.failures = self.supervisor_failures() + self.stalls() + (self.runc.violations() if self.runc else [])
             self.containers = container_ids(self.data_root / "events.db")
             if not self._is_guest:
                 _run("ip", "netns", "delete", self.name, check=False)
