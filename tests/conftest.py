@@ -19,7 +19,7 @@ from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixtu
 from tests.support.engine import ROOT, Engine
 from tests.support.servers.registry import cli_version
 
-pytest_plugins = ["tests.plugins.durations", "tests.plugins.selection", "tests.plugins.skips"]
+pytest_plugins = ["tests.plugins.durations", "tests.plugins.runc", "tests.plugins.selection", "tests.plugins.skips"]
 # A failed assertion in these helpers shows its values, as one in a test does.
 pytest.register_assert_rewrite(
     *(f"tests.support.{name}" for name in ("builds", "commands", "parts", "security", "storage", "stories"))

@@ -129,7 +129,7 @@ def test_a_dump_that_hangs_is_ended(own: Engine) -> None:
 
 def test_what_cannot_be_saved_or_restored_is_refused(own: Engine, tmp_path: Path) -> None:
     (tmp_path / "precious").mkdir()
-    own.cli("create", "--name=native", "busybox", "true")
+    own.cli("create", "--name=native", "--runtime=native", "busybox", "true")
     own.cli("create", "--name=oci", "--runtime=runc", "busybox", "true")
     for status, method, path, body in (
         (501, "POST", "native/checkpoints", {"CheckpointID": "one"}),

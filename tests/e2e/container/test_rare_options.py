@@ -48,7 +48,7 @@ def test_inspect_shows_the_default_ulimits_and_dockers_name_of_the_runtime() -> 
         assert host["Ulimits"] == [{"Name": "core", "Soft": 1, "Hard": 1}, {"Name": "nofile", "Soft": 100, "Hard": 200}]
         info = own.json("/info")
         assert host["Runtime"] == info["DefaultRuntime"] == "runc"
-        assert info["Runtimes"]["runc"]["path"] == "native"
+        assert info["Runtimes"]["runc"]["path"] == (str(own.runc.path) if own.runc else "native")
 
 
 @pytest.mark.slow

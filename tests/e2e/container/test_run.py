@@ -50,7 +50,7 @@ def test_run_of_a_missing_command_exits_127(engine: Engine) -> None:
     assert "executable file not found in $PATH" in done.stderr
     assert "OCI runtime create failed" in done.stderr
     assert "shim" not in done.stderr
-    assert "runc" not in done.stderr
+    assert ("runc" in done.stderr) == bool(engine.runc)
     assert engine.out("ps", "-aq") == ""
 
 

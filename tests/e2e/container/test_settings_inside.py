@@ -28,7 +28,7 @@ def test_a_read_only_container_can_not_write_its_generated_files(engine: Engine)
     ("arguments", "expected"),
     [
         (("--tmpfs", "/root"), "700"),
-        (("--tmpfs", "/root:mode=1770"), "1770"),
+        pytest.param(("--tmpfs", "/root:mode=1770"), "1770", marks=pytest.mark.runc_since("1.2")),
         (("--mount", "type=tmpfs,dst=/root"), "700"),
         (("--tmpfs", "/new"), "1777"),
     ],

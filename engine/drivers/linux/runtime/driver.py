@@ -292,8 +292,7 @@ class LinuxRuntime:
     @contextlib.asynccontextmanager
     async def _start_deadline(self, launch: Launch) -> AsyncIterator[None]:
         """Limit a start that mounts a path of a running container, as `--ipc container:` does with /dev/shm."""
-        roots = tuple(f"/proc/{pid}/root/" for pid in launch.namespace_owners)
-        if not any(mount.get("source", "").startswith(roots) for mount in launch.spec.get("mounts") or ()):
+        if not plan.sources_in_containers(launch):
             yield
             return
         try:

@@ -162,6 +162,12 @@ def _mount_plans(
     return mounts
 
 
+def sources_in_containers(launch: Launch) -> list[str]:
+    """Return the sources of those binds that are paths in other running containers."""
+    roots = tuple(f"/proc/{pid}/root/" for pid in launch.namespace_owners)
+    return [mount["source"] for mount in launch.spec.get("mounts") or () if mount.get("source", "").startswith(roots)]
+
+
 def native_only_feature(spec: Mapping[str, Any]) -> str:
     """Return what only the native runtime can do for this spec, such as "a user namespace"; "" if there is nothing."""
     linux = spec.get("linux") or {}
@@ -207,8 +213,12 @@ def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs
     for entry in namespaces:
         if entry["type"] == "network" and launch.netns_fd >= 0:
             entry["path"] = bundle + "/netns"
+    # The runtime cannot bind a mount of another mount namespace, such as the /dev/shm of `--ipc container:`.
+    mounts = spec.get("mounts") or ()
+    borrowed = {source: f"{bundle}/borrowed-{number}" for number, source in enumerate(sources_in_containers(launch))}
     config = {
         **spec,
+        "mounts": [{**mount, "source": borrowed.get(mount["source"], mount["source"])} for mount in mounts],
         "root": {**(spec.get("root") or {}), "path": bundle + "/rootfs"},
         "process": _external_process(spec["process"], launch.stdio, facts),
         "linux": {**linux, "cgroupsPath": cgroups_path if scope_of(cgroups_path) else path, "namespaces": namespaces},
@@ -229,6 +239,7 @@ def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs
         "own_pid_namespace": any(e["type"] == "pid" and not e.get("path") for e in namespaces),
         "cgroup": {**group, "writes": [], "device_program": b""},
         "checkpoint": launch.checkpoint,
+        "borrowed_mounts": list(borrowed.items()),
         "hidden_cgroup": facts.unified if facts.version == 1 else "",
         "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
         "stdio": stdio_plan(launch.stdio, launch.log, logs),

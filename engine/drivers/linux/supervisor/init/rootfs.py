@@ -454,7 +454,7 @@ def _bind_source(root_fd: int, entry: MountPlan) -> int:
             os.close(tree)
     source = lowers[0] if lowers else os.fsencode(entry["source"])
     if not beneath:
-        return _clone_tree(source, recursive=entry["recursive"])
+        return clone_tree(source, recursive=entry["recursive"])
     base = os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         return _clone_beneath(base, beneath, recursive=entry["recursive"])
@@ -492,7 +492,7 @@ def _locate(source: bytes) -> tuple[bytes, bytes]:
     return b"", source
 
 
-def _clone_tree(source: bytes, *, recursive: bool) -> int:
+def clone_tree(source: bytes, *, recursive: bool) -> int:
     """Return a detached copy of the mounts at `source`."""
     namespace, path = _locate(source)
     if not namespace:
@@ -691,7 +691,7 @@ def clone_shared_binds(mounts: list[MountPlan]) -> dict[int, int]:
                 if "id_map" in entry:
                     trees[index] = _id_mapped_source(entry)
                 else:
-                    trees[index] = _clone_tree(os.fsencode(entry["source"]), recursive=entry["recursive"])
+                    trees[index] = clone_tree(os.fsencode(entry["source"]), recursive=entry["recursive"])
             except OSError as error:
                 raise _mount_failed(entry, error) from error
     return trees

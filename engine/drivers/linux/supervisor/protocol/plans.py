@@ -225,7 +225,12 @@ class ContainerPlan(TypedDict):
 
 
 class ExternalRuntimePlan(TypedDict):
-    """The start of a container by an external OCI runtime. `config` is its config.json."""
+    """The start of a container by an external OCI runtime.
+
+    Attributes:
+        config: Its config.json.
+        borrowed_mounts: Folders in other containers, each with the folder in the bundle on which the runtime finds it.
+    """
 
     container_id: str
     run: int
@@ -237,6 +242,7 @@ class ExternalRuntimePlan(TypedDict):
     cgroup: GroupPlan
     checkpoint: str
     hidden_cgroup: str
+    borrowed_mounts: NotRequired[list[tuple[str, str]]]
     rootfs: RootfsPlan
     stdio: StdioPlan
 

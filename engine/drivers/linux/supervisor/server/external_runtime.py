@@ -175,6 +175,9 @@ def _child(
             kernel.mount(rootfs.fd_path(netns_fd), os.fsencode(bundle.path + "/netns"), None, kernel.MS_BIND)
         if plan is not None:
             rootfs.mount_overlay(plan["rootfs"], os.fsencode(bundle.path + "/rootfs"))
+            for source, folder in plan.get("borrowed_mounts", ()):
+                os.mkdir(folder, 0o700)
+                rootfs.attach(rootfs.clone_tree(os.fsencode(source), recursive=True), os.fsencode(folder))
             if plan["hidden_cgroup"]:
                 # crun does not support a v1 host that also has a v2 mount
                 kernel.umount(os.fsencode(plan["hidden_cgroup"]))

@@ -14,6 +14,7 @@ from tests.support.processes import content, descendants
 TRACE = "Fatal Python error: Segmentation fault"
 
 
+@pytest.mark.root
 @pytest.mark.slow
 def test_each_long_lived_process_logs_a_segmentation_fault() -> None:
     with contextlib.closing(Engine()) as engine:
