@@ -60,6 +60,7 @@ class ModelSwarm(SwarmModel):
             hostname=f"n{number}",
             architecture="x86_64",
             nano_cpus=2 * 10**9,
+            memory_bytes=1 << 30,
             plugins=(("Network", "overlay"),),
             csi=(CsiNode(plugin="san:latest", node_id=str(number), volumes_max=2, topology={"zone": str(number)}),),
             generic_resources={"GPU=a": 1, "GPU=b": 1},

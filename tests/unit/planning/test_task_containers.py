@@ -51,6 +51,10 @@ def test_a_task_is_unconfined_only_on_request(seccomp: dict[str, str], options: 
     assert tuple(request_of({"Privileges": {"Seccomp": seccomp}}).host.security_opt or ()) == options
 
 
+def test_reserved_memory_is_only_for_the_scheduler() -> None:
+    assert request_of({}, Resources={"Reservations": {"MemoryBytes": 64 << 20}}).host.memory_reservation == 0
+
+
 def test_a_task_finds_its_generic_resources_in_its_environment() -> None:
     gpus = {"Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "GPU", "Value": 2}}]}}
     assert request_of({}, Resources=gpus).config.env == ("DOCKER_RESOURCE_GPU=a,b",)

@@ -228,7 +228,6 @@ def _host_config(spec: ServiceSpec) -> HostConfig:
     return HostConfig(
         nano_cpus=limits.nano_cpus,
         memory=limits.memory_bytes,
-        memory_reservation=(resources.reservations or Amounts()).memory_bytes,
         memory_swap=0 if swap is None else -1 if swap < 0 else limits.memory_bytes + swap,
         memory_swappiness=None if resources.memory_swappiness == -1 else resources.memory_swappiness,
         pids_limit=limits.pids or None,
