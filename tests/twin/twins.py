@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
@@ -228,22 +228,32 @@ def peer_flags(program: str, storage_driver: str, *, live_restore: bool) -> list
 
 
 @contextlib.contextmanager
-def running_twins(storage_driver: str = "overlay2", *, in_swarm: bool = False) -> Iterator[Twins]:
+def running_twins(
+    storage_driver: str = "overlay2",
+    *,
+    in_swarm: bool = False,
+    flags: Sequence[str] = (),
+    enter_hosts: tuple[Sequence[str], Sequence[str]] = ((), ()),
+) -> Iterator[Twins]:
     """Run both daemons during the block.
 
     Args:
         storage_driver: With `overlayfs`, dockerd uses the containerd image store.
         in_swarm: Make each daemon a swarm of one node. dockerd then runs without live-restore.
+        flags: Further options for both.
+        enter_hosts: `Daemon.enter_host` of dockerd and of the engine.
     """
     program = find_peer()
     with contextlib.ExitStack() as stack:
-        ishmael = stack.enter_context(running_engine())
+        ishmael = stack.enter_context(running_engine(*flags, enter_host=enter_hosts[1]))
         namespace = f"{ishmael.name}-d"
         add_namespace(namespace)
         stack.callback(subprocess.run, ["ip", "netns", "delete", namespace], check=True)
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dockerd-test-")))
-        flags = peer_flags(program, storage_driver, live_restore=not in_swarm)
-        docker = stack.enter_context(running_dockerd(namespace, root, *flags, program=program, has_network=True))
+        flags = [*peer_flags(program, storage_driver, live_restore=not in_swarm), *flags]
+        docker = stack.enter_context(
+            running_dockerd(namespace, root, *flags, program=program, has_network=True, enter_host=enter_hosts[0])
+        )
         docker.load_busybox()
         for daemon in (docker, ishmael) if in_swarm else ():
             daemon.add_uplink()

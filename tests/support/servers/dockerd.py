@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from tests.support.engine import Daemon
@@ -65,7 +65,7 @@ class Dockerd(Daemon):
         config = self.root / "daemon.json"  # in place of the machine's, whose settings may conflict with the flags
         config.write_text("{}")
         command = [
-            "nsenter", f"--net=/run/netns/{self.name}", *self._enter_mounts,
+            *self.enter_host, "nsenter", f"--net=/run/netns/{self.name}", *self._enter_mounts,
             "env", "--unset=COLUMNS",  # readline sets it, and `ps` would cut the lines of `docker top`.
             *peer_environment(Path(self.program).parent, TOOLS, TOOLS.with_name("sbin")),
             "DOCKER_MIN_API_VERSION=1.24",
@@ -78,7 +78,12 @@ class Dockerd(Daemon):
 
 @contextlib.contextmanager
 def running_dockerd(
-    namespace: str, directory: Path, *flags: str, program: str = "", has_network: bool = False
+    namespace: str,
+    directory: Path,
+    *flags: str,
+    program: str = "",
+    has_network: bool = False,
+    enter_host: Sequence[str] = (),
 ) -> Iterator[Dockerd]:
     """Run dockerd during the block.
 
@@ -88,10 +93,12 @@ def running_dockerd(
         *flags: Further options.
         program: Its path; by default that of the distribution's dockerd.
         has_network: Let it set up the default bridge and the firewall.
+        enter_host: See `Daemon`.
     """
     dockerd = Dockerd(
         program or tool("dockerd"), namespace, directory, *(() if has_network else WITHOUT_NETWORK), *flags
     )
+    dockerd.enter_host = enter_host
     try:
         dockerd.start()
         yield dockerd

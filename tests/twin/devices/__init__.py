@@ -1,0 +1,1 @@
+"""Devices, binds and GPUs beside dockerd, on hosts with made-up devices."""
