@@ -58,7 +58,7 @@ for test in "$@"; do
     cp docker-init /usr/local/bin
     [ -e $python ] || tar -xPf python.tar
     tar -xf project.tar -C $project
-    export PATH=\$PWD:\$PATH ISHMAEL_CLIENTS_ON_PATH=1 ISHMAEL_PATIENCE=${ISHMAEL_PATIENCE:-5} ISHMAEL_SAMPLES=${ISHMAEL_SAMPLES:-} ISHMAEL_SEED=${ISHMAEL_SEED:-}
+    export PATH=\$PWD:\$PATH ISHMAEL_TRIAL=guest ISHMAEL_CLIENTS_ON_PATH=1 ISHMAEL_PATIENCE=${ISHMAEL_PATIENCE:-5} ISHMAEL_SAMPLES=${ISHMAEL_SAMPLES:-} ISHMAEL_SEED=${ISHMAEL_SEED:-}
     cd $project
     for name in .venv/bin/python*; do ln -sf $python \$name; done
     .venv/bin/python -m pytest --timeout ${GUEST_TIMEOUT_S:-3600} -p no:cacheprovider $test") || status=1

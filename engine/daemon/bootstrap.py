@@ -85,7 +85,7 @@ from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.git import LinuxRepositories
 from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.drivers.linux.supervisor.cgroups import vacate
+from engine.drivers.linux.supervisor.cgroups import prepare_parent, vacate
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
@@ -94,6 +94,7 @@ from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.networks import RemoteNetworks
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
+from engine.formats.oci.spec import DEFAULT_CGROUP_PARENT
 from engine.lib.clock import SystemClock
 from engine.lib.concurrency.background import cancelled_at_exit, running_service
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
@@ -148,9 +149,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
         signals = stack.enter_context(trio.open_signal_receiver(*SIGNALS))
         await stack.enter_async_context(_lock_roots(config, id_map))
         metrics = stack.enter_context(metrics_listeners(config))
-        if config.cgroup_driver == "cgroupfs" and (cgroups := discover()).version == 2:
-            with explained():
-                vacate(cgroups.unified)
+        _prepare_cgroups(config)
         sockets = open_listeners(config.hosts, group=config.group)
         try:
             check_exposure(sockets, config)
@@ -262,6 +261,14 @@ def _prepare(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
     process.prepare_process()
     check_requirements(config)
     return remapped(with_cgroup_driver(config, LinuxHost().facts()))
+
+
+def _prepare_cgroups(config: DaemonConfig) -> None:
+    """Prepare the parent of containers on cgroup v2, unless systemd does. Its files tell which limits are supported."""
+    if config.cgroup_driver == "cgroupfs" and (cgroups := discover()).version == 2:
+        with explained():
+            vacate(cgroups.unified)
+            prepare_parent(cgroups.unified, os.path.normpath(f"/{config.cgroup_parent or DEFAULT_CGROUP_PARENT}"))
 
 
 def _load_tls(config: DaemonConfig) -> TlsTerminator | None:

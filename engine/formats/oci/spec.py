@@ -34,10 +34,12 @@ from engine.lib.gocompat.strconv import FALSE
 
 OCI_VERSION = "1.0.2"
 DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+DEFAULT_CGROUP_PARENT = "/docker"
 INIT_PATH = "/sbin/docker-init"
 TERMINALS_MAX = 256
 """For a container with `userns=auto`. By default, the kernel has 3,072 pseudo-terminals for all containers together."""
 TTY_GROUP = 5
+_HARDENED = ("nosuid", "noexec", "nodev")
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -295,8 +297,7 @@ def _device_mounts(inputs: SpecInput) -> list[dict[str, Any]]:
 
 def _defaults(inputs: SpecInput) -> list[dict[str, Any]]:
     read_only = [] if inputs.host.privileged else ["ro"]
-    cgroups = [] if has_writable_cgroups(inputs.host) else ["ro"]
-    hardened = ["nosuid", "noexec", "nodev"]
+    hardened = list(_HARDENED)
     terminals = [f"gid={TTY_GROUP}"] if inputs.traits.groups > TTY_GROUP else []
     if has_own_range(inputs.host):
         terminals.append(f"max={TERMINALS_MAX}")
@@ -315,7 +316,7 @@ def _defaults(inputs: SpecInput) -> list[dict[str, Any]]:
             "options": ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", *terminals],
         },
         {"destination": "/sys", "type": "sysfs", "source": "sysfs", "options": [*hardened, *read_only]},
-        {"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup", "options": [*cgroups, *hardened]},
+        _cgroup_mount(inputs.host, inputs.traits),
         {"destination": "/dev/mqueue", "type": "mqueue", "source": "mqueue", "options": hardened},
     ]
     if inputs.host.ipc_mode == "host":
@@ -326,6 +327,19 @@ def _defaults(inputs: SpecInput) -> list[dict[str, Any]]:
         options = [*hardened, "mode=1777", f"size={inputs.host.shm_size}"]
         defaults.append({"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": options})  # noqa: S108 - as above
     return defaults
+
+
+def _cgroup_mount(host: HostConfig, traits: HostTraits) -> dict[str, object]:
+    """Return the mount of /sys/fs/cgroup.
+
+    A new mount of cgroup v2 in the machine's cgroup namespace would replace the options of all its mounts, and so turn
+    `nsdelegate` off for every container. A bind shows the same files. No user namespace can change those options.
+    """
+    path = "/sys/fs/cgroup"
+    options = [*([] if has_writable_cgroups(host) else ["ro"]), *_HARDENED]
+    if traits.cgroup_v2 and host.cgroupns_mode != "private" and not traits.in_user_namespace:
+        return {"destination": path, "type": "bind", "source": path, "options": ["bind", "rprivate", *options]}
+    return {"destination": path, "type": "cgroup", "source": "cgroup", "options": options}
 
 
 def _bind(destination: str, source: str) -> dict[str, Any]:
@@ -377,10 +391,12 @@ def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, objec
     rules = resources.device_rules(
         host.device_cgroup_rules or (), inputs.devices, privileged=is_privileged_on_host(host)
     )
+    # Only an update has a reservation to take back. At a start, runc would reserve all memory for -1.
+    limited = msgspec.structs.replace(host, memory_reservation=max(host.memory_reservation, 0))
     document: dict[str, object] = {
         "cgroupsPath": cgroup_path(inputs),
         "namespaces": namespaces(inputs),
-        "resources": {**resources.limits(host, inputs.device_numbers), "devices": rules},
+        "resources": {**resources.limits(limited, inputs.device_numbers), "devices": rules},
         "devices": [_device(node) for node in device_nodes(inputs.devices)],
         "sysctl": sysctls(inputs),
     }
@@ -427,7 +443,7 @@ def cgroup_path(inputs: SpecInput) -> str:
     if inputs.traits.cgroup_driver == "systemd":
         usual = "user.slice" if inputs.traits.rootless else "system.slice"
         return f"{parent or usual}:docker:{inputs.container_id}"
-    parent = parent or "/docker"
+    parent = parent or DEFAULT_CGROUP_PARENT
     return f"{parent.rstrip('/')}/{inputs.container_id}"
 
 

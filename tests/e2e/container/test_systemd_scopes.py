@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.sampling import only_in_trial
 from tests.support.engine import Engine, running_engine
 
 GROUPS = Path("/sys/fs/cgroup")
@@ -71,6 +72,58 @@ def test_limits_apply_to_the_cgroup_and_the_unit_and_survive_a_reload(engine: En
     systemctl("daemon-reload")
     assert limits() == after
     assert engine.out("exec", "held", "cat", "/proc/self/cgroup") == "0::/"
+
+
+def test_a_container_has_systemds_default_limit_on_processes(engine: Engine) -> None:
+    default = systemctl("show", "--value", "-p", "DefaultTasksMax")
+    assert engine.out("run", "--rm", "busybox", "cat", "/sys/fs/cgroup/pids.max") == default.replace("infinity", "max")
+
+
+def test_a_reservation_of_minus_one_reserves_nothing(engine: Engine) -> None:
+    body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "HostConfig": {"MemoryReservation": -1}}
+    container_id = engine.post("/containers/create", body)["Id"]
+    engine.cli("start", container_id)
+    low = GROUPS / "system.slice" / scope_of(container_id) / "memory.low"
+    for reservation in (32 * MIB, -1):
+        engine.post(f"/containers/{container_id}/update", {"MemoryReservation": reservation})
+        assert int(low.read_text()) == max(reservation, 0)
+
+
+@only_in_trial("guest")
+def test_an_update_of_the_block_weight_reaches_bfq(engine: Engine) -> None:
+    """The scheduler's module is loaded after the engine has started."""
+    subprocess.run(["modprobe", "bfq"], check=True)
+    container_id = engine.out("run", "-d", "--blkio-weight", "300", "busybox", "sleep", "1000")
+    weight = GROUPS / "system.slice" / scope_of(container_id) / "io.bfq.weight"
+    seen = [weight.read_text()]
+    engine.cli("update", "--blkio-weight", "700", container_id)
+    seen.append(weight.read_text())
+    engine.restart()
+    container_id = engine.out("run", "-d", "--blkio-weight", "300", "busybox", "sleep", "1000")
+    weight = GROUPS / "system.slice" / scope_of(container_id) / "io.bfq.weight"
+    seen.append(weight.read_text())
+    engine.cli("update", "--blkio-weight", "700", container_id)
+    seen.append(weight.read_text())
+    engine.cli("update", "--pids-limit", "700", container_id)
+    seen.append(weight.read_text())
+    systemctl("daemon-reload")
+    seen.append(weight.read_text())
+    assert seen == [], systemctl("--version")
+
+
+@only_in_trial("guest")
+def test_the_hosts_cgroup_namespace_leaves_the_options_of_its_mount_alone(engine: Engine) -> None:
+    """They belong to the one file system of cgroup v2, so a failure would change the whole machine."""
+
+    def options() -> str:
+        return subprocess.check_output(["findmnt", "--noheadings", "--output=FS-OPTIONS", GROUPS], text=True)
+
+    before = options()
+    assert "nsdelegate" in before
+    script = "ls -d /sys/fs/cgroup/system.slice; mkdir /sys/fs/cgroup/mine 2>&1 | grep -o Read-only"
+    seen = engine.out("run", "--rm", "--cgroupns=host", "busybox", "sh", "-c", script)
+    assert seen.split() == ["/sys/fs/cgroup/system.slice", "Read-only"]
+    assert options() == before
 
 
 def test_devices_are_denied_before_and_after_a_reload(engine: Engine) -> None:

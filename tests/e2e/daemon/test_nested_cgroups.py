@@ -14,7 +14,7 @@ import pytest
 from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.supervisor import cgroups
 from tests.deadlines import DEADLINE_S
-from tests.support.engine import Engine
+from tests.support.engine import Engine, running_engine
 from tests.support.servers.guest import GuestEngine
 
 THREADED = {"cpu", "cpuset", "pids", "perf_event"}
@@ -56,10 +56,18 @@ def test_the_processes_at_the_top_of_a_cgroup_namespace_move_into_a_leaf(contain
     only_v2 = "mount -t tmpfs none /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup"
     with contextlib.closing(GuestEngine(only_v2, cgroup=container_cgroup)) as guest:
         guest.start()
+        assert (container_cgroup / "docker").is_dir(), "its files tell the engine which limits are supported"
         guest.load_busybox()
         container_id = guest.out("run", "-d", "busybox", "sleep", "1000")
         controllers = (container_cgroup / "docker" / container_id / "cgroup.controllers").read_text()
         assert controllers == (container_cgroup / "cgroup.controllers").read_text()
+
+
+def test_a_container_has_all_controllers_below_a_parent_that_exists_already(container_cgroup: Path) -> None:
+    with running_engine("--exec-opt=native.cgroupdriver=cgroupfs") as engine:
+        container_id = engine.out("run", "-d", f"--cgroup-parent=/{container_cgroup.name}", "busybox", "sleep", "1000")
+        controllers = (container_cgroup / container_id / "cgroup.controllers").read_text()
+    assert controllers == (container_cgroup / "cgroup.controllers").read_text()
 
 
 def test_an_exec_enters_a_container_that_has_enabled_controllers(

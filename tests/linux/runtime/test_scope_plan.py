@@ -65,10 +65,8 @@ def test_limits_are_converted_to_unit_properties(resources: dict[str, Any], expe
     assert {name: value for name, (_, value) in scope_plan.properties(resources, "io.weight")} == expected
 
 
-@pytest.mark.parametrize(("limits", "tasks"), [({}, INFINITY), ({"pids": {"limit": 50}}, 50)])
-def test_a_new_scope_has_no_task_limit_unless_one_is_requested(limits: dict[str, Any], tasks: int) -> None:
-    """systemd's own DefaultTasksMax is for services."""
-    assert dict(scope_plan.properties(scope_plan.complete(limits), "io.weight"))["TasksMax"] == ("t", tasks)
+def test_a_reservation_of_minus_one_reserves_nothing() -> None:
+    assert scope_plan.properties({"memory": {"reservation": -1}}, "io.weight") == [("MemoryLow", ("t", 0))]
 
 
 def test_quotas_are_whole_percents() -> None:

@@ -21,7 +21,7 @@ from engine.config import rootless
 from engine.drivers.interfaces.host import HostFacts
 from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import apparmor, listing, user_paths
-from engine.drivers.linux.host.cgroups import delegated_cgroup, discover, mapped_ids
+from engine.drivers.linux.host.cgroups import delegated_cgroup, discover, limit_files, mapped_ids
 from engine.drivers.linux.runtime.features import native_features
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
 from engine.lib.errors import DriverError
@@ -67,8 +67,8 @@ _V2_LIMITS = {
     "shares": ("cpu", ""),
     "cpuset": ("cpuset", ""),
     "pids": ("pids", ""),
-    "blkio-weight": ("io", "io.weight"),
-    "blkio-weight-device": ("io", "io.weight"),
+    "blkio-weight": ("io", "io.weight", "io.bfq.weight"),
+    "blkio-weight-device": ("io", "io.weight", "io.bfq.weight"),
     "blkio-read-bps": ("io", "io.max"),
     "blkio-write-bps": ("io", "io.max"),
     "blkio-read-iops": ("io", "io.max"),
@@ -237,12 +237,11 @@ class LinuxHost:
         if groups is None:
             return frozenset()
         if self._unified:
-            # The root cgroup does not have these files. Every other one has those that the kernel was built with.
-            children = listing.read_each(groups, Path)
+            present = {"", *limit_files(str(groups))}
             return frozenset(
                 limit
-                for limit, (controller, file) in _V2_LIMITS.items()
-                if controller in self._controllers and (not file or any((child / file).exists() for child in children))
+                for limit, (controller, *files) in _V2_LIMITS.items()
+                if controller in self._controllers and present.intersection(files)
             )
         return frozenset(
             limit

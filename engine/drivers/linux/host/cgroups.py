@@ -149,7 +149,7 @@ def _hierarchy(point: str, options: str) -> Hierarchy:
 
 def _swap(version: int, hierarchies: list[Hierarchy], unified: str) -> bool:
     if version == 2:
-        return bool(_first_in_children(unified, ("memory.swap.max",)))
+        return "memory.swap.max" in limit_files(unified)
     return any(
         "memory" in h.controllers and os.path.exists(h.mountpoint + "/memory.memsw.limit_in_bytes") for h in hierarchies
     )
@@ -158,16 +158,19 @@ def _swap(version: int, hierarchies: list[Hierarchy], unified: str) -> bool:
 def _block_weight(version: int, hierarchies: list[Hierarchy], unified: str) -> str:
     """Return the file for block I/O weights: BFQ's if that scheduler is used, as runc prefers it."""
     if version == 2:
-        return _first_in_children(unified, ("io.bfq.weight", "io.weight"))
+        present = limit_files(unified)
+        return next((file for file in ("io.bfq.weight", "io.weight") if file in present), "")
     roots = [h.mountpoint for h in hierarchies if "blkio" in h.controllers]
     files = ("blkio.weight", "blkio.bfq.weight")
     return next((file for root in roots for file in files if os.path.exists(f"{root}/{file}")), "")
 
 
-def _first_in_children(unified: str, files: tuple[str, ...]) -> str:
-    """Return the first of `files` that a cgroup below the root has. The root cgroup has no limits."""
+def limit_files(unified: str) -> frozenset[str]:
+    """v2: return the names of the files that the cgroups below the top have, which are the limits that work.
+
+    The top itself has none. Its children get them from systemd, or from `prepare_parent` when the engine starts.
+    """
     try:
-        children = listing.paths(unified)
+        return frozenset().union(*listing.read_each(unified, os.listdir))
     except OSError:
-        return ""
-    return next((file for file in files if any(os.path.exists(f"{child}/{file}") for child in children)), "")
+        return frozenset()

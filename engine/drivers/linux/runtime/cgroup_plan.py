@@ -236,7 +236,7 @@ def _v2(base: str, facts: HostFacts, resources: Mapping[str, Any]) -> list[Write
     if facts.memory_swap:
         put("memory.swap.max", swap_alone(memory))
     put("memory.max", _or_max(memory.get("limit")))
-    put("memory.low", memory.get("reservation"))
+    put("memory.low", memory_low(memory))
     if cpu.get("shares"):
         put("cpu.weight", cpu_weight(cpu["shares"]))
     if cpu.get("quota") is not None or cpu.get("period") is not None:
@@ -264,6 +264,12 @@ def _v2(base: str, facts: HostFacts, resources: Mapping[str, Any]) -> list[Write
 
 def _or_max(value: int | None) -> int | str | None:
     return "max" if value is not None and value < 0 else value
+
+
+def memory_low(memory: Mapping[str, Any]) -> int | None:
+    """Return the reservation. Docker's -1 for none is 0 in v2."""
+    reservation: int | None = memory.get("reservation")
+    return None if reservation is None else max(reservation, 0)
 
 
 def swap_alone(memory: Mapping[str, Any]) -> int | str | None:

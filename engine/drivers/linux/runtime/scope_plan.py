@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.container.cpusets import numbers
-from engine.drivers.linux.runtime.cgroup_plan import cpu_weight, io_weight, swap_alone
+from engine.drivers.linux.runtime.cgroup_plan import cpu_weight, io_weight, memory_low, swap_alone
 from engine.drivers.linux.runtime.device_program import DeviceRule
 
 Property = tuple[str, tuple[str, Any]]
@@ -89,14 +89,6 @@ def rounded(resources: Mapping[str, Any]) -> Mapping[str, Any]:
     )
 
 
-def complete(resources: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the limits of a new scope.
-
-    Sets an unlimited number of processes explicitly, because otherwise systemd applies DefaultTasksMax.
-    """
-    return {**resources, "pids": resources.get("pids") or {"limit": -1}}
-
-
 def allows_holder(resources: Mapping[str, Any]) -> bool:
     """Whether a scope with these limits may have a holder, which would count against a limit on processes."""
     return ((resources.get("pids") or {}).get("limit") or 0) <= 0
@@ -113,7 +105,7 @@ def properties(resources: Mapping[str, Any], block_weight: str) -> list[Property
     memory = resources.get("memory") or {}
     cpu = resources.get("cpu") or {}
     put("MemoryMax", memory.get("limit"))
-    put("MemoryLow", memory.get("reservation"))
+    put("MemoryLow", memory_low(memory))
     swap = swap_alone(memory)
     put("MemorySwapMax", -1 if swap == "max" else swap if isinstance(swap, int) else None)
     put("CPUWeight", cpu_weight(cpu["shares"]) if cpu.get("shares") else None)

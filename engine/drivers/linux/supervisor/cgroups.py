@@ -41,6 +41,8 @@ def create(group: GroupPlan) -> None:
         OSError: The caller must then remove what was created.
     """
     for tree in () if group["exists"] else group["trees"]:
+        if tree["controller"] == "unified":
+            prepare_parent(tree["root"], os.path.dirname(tree["path"]))
         _create_directory(tree["root"], tree["path"], tree["controller"])
     for path, writes in groupby(group["writes"], lambda entry: entry[0]):
         write(path, *(data for _, data in writes))
@@ -99,26 +101,48 @@ def _remove_leftover(directory: str) -> None:
 def _create_parents(root: str, path: str, controller: str) -> None:
     cgroup = root
     for part in path.strip("/").split("/")[:-1]:
-        if controller == "unified":
-            enable_controllers(cgroup)
         cgroup += "/" + part
-        if not os.path.isdir(cgroup):
-            os.mkdir(cgroup)  # no other process creates cgroups here between these two lines
+        os.makedirs(cgroup, exist_ok=True)
         if controller == "cpuset":
             _inherit_cpuset(cgroup)
-    if controller == "unified":
+
+
+def prepare_parent(root: str, path: str) -> None:
+    """v2: create the cgroup `path` below `root` if it is missing, and let its children have all controllers.
+
+    It may exist already, and then need not have any controller enabled.
+
+    Raises:
+        OSError: A cgroup cannot be created.
+    """
+    cgroup = root
+    enable_controllers(cgroup)
+    for part in filter(None, path.split("/")):
+        cgroup += "/" + part
+        if not os.path.isdir(cgroup):
+            os.makedirs(cgroup, exist_ok=True)
         enable_controllers(cgroup)
 
 
 def enable_controllers(directory: str) -> None:
-    """v2: enable all available controllers for the children of `directory`."""
-    with open(directory + "/cgroup.controllers") as available:
-        names = available.read().split()
-    for name in names:
+    """v2: enable all available controllers for the children of `directory`.
+
+    A cgroup with processes of its own is left alone, except the machine's top. It could enable only `cpu`, `cpuset`
+    and `pids`, and then none of its children would accept a process.
+    """
+    enabled = _read(directory + "/cgroup.subtree_control").split()
+    missing = [name for name in _read(directory + "/cgroup.controllers").split() if name not in enabled]
+    if not missing or (not _is_machines_top(directory) and _read(directory + "/cgroup.procs")):
+        return
+    for name in missing:
         try:
-            write(directory + "/cgroup.subtree_control", b"+" + name.encode())
+            write(directory + "/cgroup.subtree_control", b"+" + name)
         except OSError:
             continue  # A controller that is used elsewhere. Limits that need it will fail with an error.
+
+
+def _is_machines_top(directory: str) -> bool:
+    return not os.path.exists(directory + "/cgroup.type")
 
 
 def vacate(root: str) -> None:
@@ -130,7 +154,7 @@ def vacate(root: str) -> None:
     Raises:
         OSError: The leaf cannot be created.
     """
-    if not os.path.exists(root + "/cgroup.type"):  # It is the machine's.
+    if _is_machines_top(root):
         return
     for _ in range(VACATE_ROUNDS):  # They may fork meanwhile.
         # Processes of other pid namespaces are listed as 0.
