@@ -57,6 +57,7 @@ nav:
           - guides/logs.md
           - guides/disk.md
           - guides/other-disks.md
+          - guides/devices.md
           - guides/monitor.md
           - guides/plugins.md
           - guides/upgrade.md

@@ -215,7 +215,7 @@ def _run_shell(script: str, engine: Engine | None, folder: Path, variables: Mapp
     """
     if engine:
         prelude += f'ishmaeld() {{ command ishmaeld "$@" {shlex.join(engine.arguments)}; }}\n'
-    enter = ["nsenter", f"--net=/run/netns/{engine.name}"] if engine else []
+    enter = [*engine.enter_host, "nsenter", f"--net=/run/netns/{engine.name}"] if engine else []
     with theirs:
         shell = subprocess.Popen(
             [*enter, "bash", "-c", prelude + script], cwd=folder, env={**environment, **variables},

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.engine import Engine
+from tests.support.guides import Guide
 from tests.support.servers.device_host import DeviceHost
 
 pytestmark = pytest.mark.core
@@ -54,3 +57,10 @@ def test_a_new_node_has_the_owner_and_mode_of_the_hosts(host: DeviceHost, engine
         "run", "--rm", f"--device={STICK}:/dev/zigbee", "busybox", "stat", "-c", "%a %u:%g", "/dev/zigbee"
     )
     assert seen == "660 0:44"
+
+
+@pytest.mark.slow
+def test_the_commands_of_the_guide_work(host: DeviceHost, engine: Engine, tmp_path: Path) -> None:
+    host.path(STICK).rename(host.path("/dev/serial/by-id/usb-zigbee-stick"))
+    with Guide("guides/devices.md", tmp_path) as guide:
+        guide.run(engine)
