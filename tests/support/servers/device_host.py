@@ -79,12 +79,17 @@ class DeviceHost:
         return self._root / path.lstrip("/")
 
     def reset(self) -> None:
-        """Make the devices and /srv/data anew, and remove the programs and CDI specifications of a test."""
-        for entry in self.path("/dev").iterdir():
-            if entry.name not in (*USUAL_NODES, "ptmx", "fd", "stdin", "stdout", "stderr", "pts", "shm"):
-                _remove(entry)
+        """Remove the programs and CDI specifications of a test, and make the devices and /srv/data anew."""
         for entry in (*self.path("/srv").iterdir(), *self.path(PROGRAMS).glob("*-*")):
             _remove(entry)
+        self.path(CDI_FOLDER).mkdir()
+        self.reset_devices()
+
+    def reset_devices(self) -> None:
+        """Make the devices and /srv/data anew."""
+        for entry in (*self.path("/dev").iterdir(), *self.path("/srv").glob("data")):
+            if entry.name not in (*USUAL_NODES, "ptmx", "fd", "stdin", "stdout", "stderr", "pts", "shm"):
+                _remove(entry)
         for name in MADE_UP_NODES:
             node = self.path(f"/dev/{name}")
             node.parent.mkdir(exist_ok=True)
@@ -95,7 +100,6 @@ class DeviceHost:
         os.setxattr(self.path("/dev/dri/card0"), ACL, acl)
         self.path("/dev/serial/by-id").mkdir(parents=True)
         self.path("/dev/serial/by-id/stick").symlink_to("../../ttyUSB0")
-        self.path(CDI_FOLDER).mkdir()
         self.path("/srv/data").mkdir()
         self.path("/srv/data/f").write_text("of the host")
 
@@ -105,15 +109,15 @@ class DeviceHost:
         program.write_text(f"#!{os.path.realpath(sys.executable)} -IS\n{source}")
         program.chmod(0o755)
 
-    def specify_gpu(self, kind: str = "nvidia.com/gpu", **edits: Any) -> None:
-        """Write a CDI specification of the devices `0` and `all`. By default it has /dev/nvidia0, and a hook."""
+    def specify_gpu(self, names: tuple[str, ...] = ("0", "all"), **edits: Any) -> None:
+        """Write a CDI specification of GPUs. By default each has /dev/nvidia0, and a hook."""
         edits = {
             "deviceNodes": [{"path": "/dev/nvidia0"}],
             "hooks": [{"hookName": "createContainer", "path": "/bin/true"}],
             **edits,
         }
-        devices = [{"name": name, "containerEdits": edits} for name in ("0", "all")]
-        document = {"cdiVersion": "0.7.0", "kind": kind, "devices": devices}
+        devices = [{"name": name, "containerEdits": edits} for name in names]
+        document = {"cdiVersion": "0.7.0", "kind": "nvidia.com/gpu", "devices": devices}
         self.path(f"{CDI_FOLDER}/gpu.json").write_text(json.dumps(document))
 
     def files(self) -> dict[str, dict[str, object]]:

@@ -8,37 +8,35 @@ from typing import Any
 from hypothesis import strategies as st
 
 from tests.support.engine import Daemon
-from tests.support.servers.device_host import HOOK, DeviceHost
+from tests.support.servers.device_host import DeviceHost
 from tests.twin.machine import TwinMachine, step
 from tests.twin.requests import one_of
 from tests.twin.twins import Twins
 
-PATHS = (
-    "/dev/ttyUSB0", "/dev/serial/by-id", "/dev/serial/by-id/stick", "/dev/dri", "/dev/dri/card0", "/dev/net/tun",
-    "/dev/random", "/dev/nvidia0", "/dev/apex_0", "/srv/data", "/srv/data/f", "/srv/data/new",
-)  # fmt: skip
-"""Nodes, a link, folders and a file of the host, and paths that it lacks."""
-_SOURCE = one_of(*PATHS, "/dev/urandom")
+DEVICES = ("/dev/ttyUSB0", "/dev/serial/by-id/stick", "/dev/dri/card0", "/dev/dri", "/dev/net/tun", "/dev/urandom")
+PATHS = (*DEVICES, "/dev/random", "/dev/nvidia0", "/dev/apex_0", "/srv/data/f", "/srv/data/new")
+"""Nodes, a link, a folder and a file of the host, and two paths that it lacks."""
 
 
 @st.composite
 def _path_options(draw: st.DrawFn) -> list[str]:
-    """Draw binds and devices. They often meet at a path or at its folder, as in real files."""
-    common = draw(one_of(*PATHS))
-    folder = common.rpartition("/")[0]
-    target = st.one_of(st.just(common), st.just(folder), one_of(*PATHS))
-    options = {}
-    for flag in draw(st.lists(one_of("--volume", "--device"), min_size=1, max_size=3)):
-        path = draw(target)
-        source = draw(st.one_of(st.just(path), _SOURCE))
-        mode = draw(one_of("", "", ":ro" if flag == "--volume" else ":r"))
-        options[flag, path if flag == "--volume" else (path, source)] = f"{flag}={source}:{path}{mode}"
-    return list(options.values())
+    """Draw binds and devices. As in real files, most keep their path, and many meet at one path or at its folder."""
+    path = draw(one_of(*PATHS))
+    folder = path.rpartition("/")[0]
+    target = draw(one_of(path, folder, draw(one_of(*PATHS))))
+    source = draw(one_of(target, target, target, draw(one_of(*PATHS))))
+    bind = f"--volume={source}:{target}{draw(one_of('', '', ':ro'))}"
+    sources = [draw(one_of(path, draw(one_of(*DEVICES)))) for _ in range(draw(one_of(1, 1, 0, 2)))]
+    devices = [f"--device={source}:{path}{draw(one_of('', '', ':r'))}" for source in sources]
+    return [*draw(one_of([bind], [bind], [bind], [])), *devices]
 
 
-OTHER_OPTIONS = st.lists(
-    one_of("--privileged", "--gpus=all", "--ulimit=core=-1", "--ulimit=nofile=100:200", "--user=1000"), unique=True
-)
+OTHER_OPTIONS = st.tuples(
+    one_of("", "", "--privileged"),
+    one_of("", "", "", "--gpus=1", "--gpus=all"),  # The first GPU has a CDI specification, and `all` needs the hook.
+    one_of("", "", "--ulimit=core=-1", "--ulimit=nofile=100:200"),
+    one_of("", "", "", "--user=1000"),
+).map(lambda options: list(filter(None, options)))
 RUNTIME = one_of("runc", "oci")
 """For the engine, the first is the native runtime. Both are runc for dockerd."""
 PROBE = f"""
@@ -62,7 +60,7 @@ class DevicesMachine(TwinMachine):
     def run(self, runtime: str, paths: list[str], others: list[str]) -> None:
         def observe(daemon: Daemon) -> dict[str, Any]:
             host = self._hosts[daemon]
-            prepare(host)
+            host.reset_devices()
             before = host.files()
             options = ["--rm", "--network=none", f"--runtime={runtime}", *paths, *others]
             done = daemon.cli("run", *options, "busybox", "sh", "-c", PROBE, check=False)
@@ -70,12 +68,6 @@ class DevicesMachine(TwinMachine):
             return {"status": done.returncode, "inside": inside, "host": _changes(before, host.files())}
 
         self.twins.same("devices", observe)
-
-
-def prepare(host: DeviceHost) -> None:
-    """Give a host its first state. It has NVIDIA's hook, which every version of dockerd knows."""
-    host.reset()
-    host.install("nvidia-container-runtime-hook", HOOK)
 
 
 def _changes(before: Mapping[str, dict[str, object]], after: Mapping[str, dict[str, object]]) -> dict[str, object]:

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.engine import Daemon
-from tests.support.servers.device_host import PROGRAMS, DeviceHost, device_host
-from tests.twin.devices.machine import DevicesMachine, prepare
+from tests.support.servers.device_host import CDI_FOLDER, HOOK, PROGRAMS, DeviceHost, device_host
+from tests.twin.devices.machine import DevicesMachine
 from tests.twin.machine import explore, trial
-from tests.twin.twins import CURRENT_VERSION, Twins, running_twins
+from tests.twin.twins import CURRENT_VERSION, Twins, find_peer, major_version, running_twins
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 STICK = "/dev/serial/by-id/stick"
@@ -21,8 +21,14 @@ Hosts = dict[Daemon, DeviceHost]
 def twins_and_hosts() -> Iterator[tuple[Twins, Hosts]]:
     with pytest.MonkeyPatch.context() as environment, device_host() as dockers, device_host() as ishmaels:
         environment.setenv("PATH", PROGRAMS, prepend=":")
-        prepare(dockers)  # dockerd looks for the hook at its start.
-        with running_twins(flags=["--add-runtime=oci=runc"], enter_hosts=(dockers.enter, ishmaels.enter)) as twins:
+        for host in (dockers, ishmaels):
+            host.install("nvidia-container-runtime-hook", HOOK)
+            host.install("nvidia-cdi-hook")  # Without it, dockerd does not look for a CDI specification of a GPU.
+            host.specify_gpu(names=("0",))
+        flags = ["--add-runtime=oci=runc"]
+        if major_version(find_peer()) >= CURRENT_VERSION:
+            flags.append(f"--cdi-spec-dir={CDI_FOLDER}")
+        with running_twins(flags=flags, enter_hosts=(dockers.enter, ishmaels.enter)) as twins:
             yield twins, {twins.docker: dockers, twins.ishmael: ishmaels}
 
 
