@@ -8,7 +8,7 @@ learn what was not kept. See docs/internals/design/undo.md.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never
 
 import msgspec
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.image.image import ImageAdded, Membership
-from engine.aggregates.network.network import NetworkCreateRequested
+from engine.aggregates.network.network import NetworkCreateRequested, NetworkSettings
 from engine.aggregates.values.ids import ChainID, Digest, KeptID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.signature import Signature
@@ -300,6 +300,22 @@ class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_restorable(self) -> bool:
         """Whether the object can come back: from its files, or from a registry."""
         return not self.lost or bool(self.removed.image and self.removed.image.sources)
+
+
+def fixed_networks(records: Sequence[KeptState]) -> list[NetworkSettings]:
+    """Return the networks among the records that cannot get other subnets.
+
+    A user chose their subnets, or gave one of the containers among the records a static address in them.
+    """
+    containers = filter(None, (record.removed.container for record in records))
+    with_static_addresses = {
+        attachment.name
+        for created in containers
+        for attachment in created.networks
+        if (request := attachment.config.ipam_config) and (request.ipv4_address or request.ipv6_address)
+    }
+    networks = (record.removed.network.settings for record in records if record.removed.network)
+    return [net for net in networks if not net.has_automatic_subnets or net.name in with_static_addresses]
 
 
 def initial(key: str) -> KeptState:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from engine.aggregates.kept import DECIDER, KeptState, KeptStatus
+from engine.aggregates.kept import DECIDER, KeptState, KeptStatus, fixed_networks
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.compose import scope_of
 from engine.aggregates.values.ids import ChainID, Digest
@@ -66,10 +66,9 @@ class KeptObjects(States[KeptState]):
         """Return the containers of `project/NAME` or `container/NAME` whose files are kept."""
         return self._scopes.get(scope, {})
 
-    def network_settings(self) -> list[NetworkSettings]:
-        """Return the settings of all networks that can be restored, the last removed first."""
-        networks = (record.removed.network for record in reversed(list(self)) if record.is_intact)
-        return [network.settings for network in networks if network is not None]
+    def fixed_networks(self) -> list[NetworkSettings]:
+        """Return the networks that can be restored only with their own subnets, the last removed first."""
+        return fixed_networks([record for record in reversed(list(self)) if record.is_intact])
 
     def of_container(self, container_id: str) -> KeptState | None:
         """Return the record that keeps a container's files."""

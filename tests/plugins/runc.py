@@ -16,7 +16,7 @@ from tests.support.servers.recording_runc import IS_DEFAULT_RUNTIME
 from tests.support.servers.registry import tool
 
 REFUSALS = {
-    "user namespaces": r"a user namespace with the runtime \S+ is not implemented|conflicting options: userns=auto and the runtime",
+    "user namespaces": r"a user namespace with the runtime \S+ is not|conflicting options: userns=auto and the runtime",
     "subpaths and image mounts": r"or of an image with the runtime|runtime runc: image mounts and subpaths",
     "idmap": r"idmap with the runtime \S+ is not implemented|conflicting options: idmap and the runtime",
     "shared propagation": r"shared propagation \(rslave works\) with the runtime",

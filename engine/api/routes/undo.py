@@ -35,7 +35,6 @@ def blueprint(undo: UndoOperations, successors: SuccessorRemover) -> Blueprint:
             cause_of(request),
             credentials_by_registry(request),
             new_name=query.text("as"),
-            new_subnets=query.flag("new-subnets"),
             remover=successors if query.flag("replace") else None,
             dry_run=query.flag("dry-run"),
         )

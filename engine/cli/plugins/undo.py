@@ -24,13 +24,13 @@ Document = Mapping[str, Any]
 
 def _undo(client: Client, arguments: Namespace) -> None:
     new_name = getattr(arguments, "as")
-    changes = {"as": new_name, "new-subnets": arguments.new_subnets, "replace": arguments.replace}
+    changes = {"as": new_name, "replace": arguments.replace}
     if arguments.list and any((arguments.name, arguments.type, *changes.values(), arguments.forget, arguments.dry_run)):
         raise CommandError("--list can be combined only with --json")
     if arguments.all and not arguments.forget:
         raise CommandError("--all needs --forget")
     if any(changes.values()) and arguments.forget:
-        raise CommandError("--as, --new-subnets and --replace cannot be combined with --forget")
+        raise CommandError("--as and --replace cannot be combined with --forget")
     query = {"name": arguments.name, "type": arguments.type, "dry-run": arguments.dry_run}
     if arguments.list:
         answer = client.json("GET", "/undo")
@@ -135,7 +135,7 @@ PLUGIN = Command(
         Argument("--dry-run", "check and print what would happen, and change nothing"),
         Argument("--as", "restore one object under another name", "NEW_NAME"),
         Argument("--replace", "replace the objects that now have these names; they are kept for another undo"),
-        Argument("--new-subnets", "give a network another subnet if its automatic one was taken"),
+        Argument("--new-subnets", "no effect: a network whose automatic subnet was taken always gets another"),
         Argument(
             "--type",
             "container, network, volume, image or project, if the name is ambiguous",

@@ -17,6 +17,7 @@ from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, VOLUME
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import DiscardKept, KeepObject, KeptState, KeptStatus, RemovedImage
+from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference, parse
@@ -28,6 +29,7 @@ from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.successors import SuccessorRemover
 from engine.planning.image import removal as image_removal
 from engine.planning.image.requests import PullRequest
+from engine.planning.network.create import taken_subnets
 from engine.planning.rollback.targets import forgetting_warnings, projects_needing
 from engine.planning.undo import limits
 from engine.planning.undo.removals import Choice, Removal, removals_of, select
@@ -116,13 +118,12 @@ class UndoOperations:
         credentials: Mapping[str, Credentials],
         *,
         new_name: str = "",
-        new_subnets: bool = False,
         remover: SuccessorRemover | None = None,
         dry_run: bool = False,
     ) -> Outcome:
         """Restore a removal or an object, and wait until the containers that ran are started.
 
-        `new_name` is for a single object. With `new_subnets`, a network whose automatic subnet was taken gets another.
+        `new_name` is for a single object. A network whose automatic subnet was taken gets another.
         With a `remover`, the objects that have taken the names are replaced. `credentials` are for pulls, by registry.
         """
         if not self._settings.config.undo.enabled:
@@ -130,10 +131,10 @@ class UndoOperations:
         removal = self._select(choice, cause)
         sizes = self.sizes()
         selection = selection_of(removal.records, self._store.views, new_name)
-        if new_subnets:
-            selection = await self._with_free_subnets(selection)
-        leaving = successors_of(selection.records, self._store.views).containers if remover else ()
-        selection = await self._host.without_second_writers(selection, {state.container_id for state in leaving})
+        leaving = successors_of(selection.records if remover else (), self._store.views)
+        selection = await self._with_free_subnets(selection, leaving.networks)
+        leaving_ids = {state.container_id for state in leaving.containers}
+        selection = await self._host.without_second_writers(selection, leaving_ids)
         warnings = [
             *selection.notes,
             *self._limit_warnings(removal),
@@ -185,8 +186,14 @@ class UndoOperations:
         if errors := await self._wait_for([record for record in pending if record.status is KeptStatus.RESTORING]):
             raise Rejected(Reason.SYSTEM, "; ".join(errors))
 
-    async def _with_free_subnets(self, selection: Selection) -> Selection:
-        return with_free_subnets(selection, (await self._networks.planner()).address_space())
+    async def _with_free_subnets(self, selection: Selection, leaving: Sequence[NetworkState] = ()) -> Selection:
+        """See `with_free_subnets`. The `leaving` networks are removed before the restore, so their subnets are free."""
+        if not any(record.removed.network for record in selection.records):
+            return selection
+        space = (await self._networks.planner()).address_space()
+        freed = taken_subnets(leaving)
+        staying = tuple(subnet for subnet in space.networks if subnet not in freed)
+        return with_free_subnets(selection, replace(space, networks=staying))
 
     async def forget(self, choice: Choice | None, cause: Cause, *, dry_run: bool = False) -> Outcome:
         """Delete the files and keys of the chosen objects, or with None of all. Return when they are gone."""

@@ -49,7 +49,7 @@ class NetworkPlanner:
         host: What the host reaches, which new subnets avoid.
         host_id: Determines the host's own IPv6 pool.
         decrypt: Opens the options of configuration networks.
-        kept: The removed networks that `docker undo` can restore, the last removed first.
+        kept: The removed networks that `docker undo` can restore only with their subnets, the last removed first.
     """
 
     def __init__(
@@ -127,9 +127,9 @@ class NetworkPlanner:
     def address_space(self, name: str = "") -> subnets.AddressSpace:
         """Return the pools and the subnets to avoid for a new network.
 
-        The subnets of networks that undo keeps are avoided too, unless they have the new network's name.
+        The subnets of the `kept` networks are avoided too, unless they have the new network's name.
         """
-        avoided = (pool.subnet for settings in self._kept if settings.name != name for pool in settings.pools)
+        avoided = occupied_subnets(settings for settings in self._kept if settings.name != name)
         return subnets.AddressSpace(
             networks=taken_subnets(self._networks),
             host=self._host,
@@ -168,9 +168,14 @@ class NetworkPlanner:
 
 
 def taken_subnets(networks: Iterable[NetworkState]) -> tuple[str, ...]:
-    """Return the subnets that networks occupy.
+    """Return the `occupied_subnets` of existing networks."""
+    return occupied_subnets(state.settings for state in networks)
+
+
+def occupied_subnets(networks: Iterable[NetworkSettings]) -> tuple[str, ...]:
+    """Return the subnets that networks with these settings occupy.
 
     Configuration networks use no subnet, and plugins say "any address" with the prefix length 0.
     """
-    pools = (pool for state in networks if not state.settings.config_only for pool in state.settings.pools)
+    pools = (pool for settings in networks if not settings.config_only for pool in settings.pools)
     return tuple(pool.subnet for pool in pools if not pool.subnet.endswith("/0"))

@@ -14,6 +14,8 @@ from engine.aggregates.values.network.subnet import AddressPool, choose_subnet, 
 from engine.lib.errors import Rejected
 
 _NAMED_MAX = 5
+_HOME_NETWORKS = "192.168.0.0/16"
+"""The last of the default pools. Most small sites use it, also behind routers that the host has no route for."""
 
 
 class HostRanges(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +72,8 @@ def free_subnet(
         networks: The subnets of the other networks.
         host: What the host reaches.
         size: A prefix length that replaces the pools' own, or 0.
-        avoided: Subnets that are chosen only if no others are free, and then the last ones first.
+        avoided: Subnets that are chosen only if no others are free, and then the last ones first. They are preferred
+            to a subnet in 192.168.0.0/16.
 
     Raises:
         Rejected: INVALID if no subnet is free.
@@ -81,11 +84,19 @@ def free_subnet(
     except Rejected as error:
         choose_subnet(networks, pools, size=size)  # Raises the plain error if the host's ranges are not the cause.
         raise Rejected(error.reason, f"{error.message}: {_obstacles(pools, host)}") from error
-    for group in (*host.routed, *_halvings(avoided)):
-        with suppress(Rejected):
-            if any(overlap(subnet, other) for other in group):
-                subnet = choose_subnet((*taken, *group), pools, size=size)
-            taken += group
+
+    def avoid(groups: Iterable[Sequence[str]]) -> None:
+        nonlocal subnet
+        for group in groups:
+            with suppress(Rejected):
+                if any(overlap(subnet, other) for other in group):
+                    subnet = choose_subnet((*taken, *group), pools, size=size)
+                taken.extend(group)
+
+    avoid(host.routed)
+    if not overlap(subnet, _HOME_NETWORKS):
+        taken.append(_HOME_NETWORKS)
+    avoid(_halvings(avoided))
     return subnet
 
 

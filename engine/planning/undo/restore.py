@@ -29,7 +29,7 @@ from engine.planning import transactions
 from engine.planning.container.create import checked_name
 from engine.planning.image.references import tag_reference
 from engine.planning.network import ipam
-from engine.planning.network.create import PREDEFINED_NAMES, taken_subnets
+from engine.planning.network.create import PREDEFINED_NAMES, occupied_subnets
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.volume import check_name
 from engine.projections.containers import Containers
@@ -258,13 +258,10 @@ def _check_not_replaced(record: KeptState, created: ContainerCreated, views: Vie
 
 
 def _check_network(settings: NetworkSettings, others: Sequence[tuple[NetworkID, NetworkSettings]]) -> None:
-    for subnet in taken_subnets([NetworkState(network_id=NetworkID(""), settings=settings)]):
-        for network_id, other in others:
-            taken = taken_subnets([NetworkState(network_id=network_id, settings=other)])
-            if any(overlap(subnet, other_subnet) for other_subnet in taken):
+    for subnet in occupied_subnets([settings]):
+        for _, other in others:
+            if any(overlap(subnet, other_subnet) for other_subnet in occupied_subnets([other])):
                 message = f"the subnet {subnet} of network {settings.name} is in use by network {other.name}"
-                if settings.has_automatic_subnets:
-                    message += "; `docker undo --new-subnets` gives it another, unless a container has a static address"
                 raise Rejected(Reason.CONFLICT, message)
     ipam.check_bridge(settings, others)
     if not settings.config_only:

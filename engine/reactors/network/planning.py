@@ -57,7 +57,7 @@ class NetworkPlanning:
             host=await self.host_ranges(),
             host_id=self._engine_id,
             decrypt=store.vault.decrypt,
-            kept=store.views.kept.network_settings(),
+            kept=store.views.kept.fixed_networks(),
         )
 
     async def available(self, driver: str, ipam: str, options: Mapping[str, str] | None) -> Available:

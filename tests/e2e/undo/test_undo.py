@@ -111,19 +111,17 @@ def test_a_removed_container_is_restored_unchanged(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_on_request_a_network_gets_another_subnet_if_its_automatic_one_was_taken(engine: Engine) -> None:
+def test_a_network_gets_another_subnet_if_its_automatic_one_was_taken(engine: Engine) -> None:
     engine.post("/networks/create", {"Name": "front"})
     create(engine, "web", NetworkMode="front")
     engine.post("/containers/web/start")
     ipam = engine.json("/networks/front")["IPAM"]
     remove(engine, "1.1", "/containers/web?force=1", "/networks/front")
-    engine.cli("network", "create", "automatic")
-    engine.cli("undo", "--dry-run")
-    engine.post("/networks/create", {"Name": "other", "IPAM": ipam})
-    assert "--new-subnets" in refusal(engine)
+    engine.cli("network", "create", "other")
+    assert engine.json("/networks/other")["IPAM"]["Config"] == ipam["Config"]
     answer = json.loads(engine.out("undo", "front", "--new-subnets", "--dry-run", "--json"))
     assert answer["Warnings"]
-    answer = engine.post("/undo/restore?new-subnets=1")
+    answer = engine.post("/undo/restore")
     taken, pool = (engine.json(f"/networks/{name}")["IPAM"]["Config"][0] for name in ("other", "front"))
     assert answer["Warnings"] == [f"network front gets {pool['Subnet']}, because {taken['Subnet']} is in use"]
     assert f"default via {pool['Gateway']}" in engine.out("exec", "web", "ip", "route")

@@ -113,22 +113,6 @@ def test_an_update_does_not_scan_all_kept_objects(tmp_path: Path, monkeypatch: p
     play(tmp_path, story)
 
 
-def test_new_networks_take_the_subnets_of_kept_ones_last(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        async def subnet_of(name: str) -> str:
-            await world.ask("POST", "/networks/create", {"Name": name}, status=201)
-            subnet = (await world.ask("GET", f"/networks/{name}")).json["IPAM"]["Config"][0]["Subnet"]
-            await world.ask("DELETE", f"/networks/{name}", status=204)
-            return str(subnet)
-
-        assert await subnet_of("shop") == await subnet_of("shop")
-        subnets = [await subnet_of(f"job{number}") for number in range(31)]
-        assert len(set(subnets[:30])) == 30
-        assert subnets[30] not in subnets[15:30]
-
-    play(tmp_path, story)
-
-
 def test_a_prune_keeps_only_layers_that_no_registry_has(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for name in ("removed", "deployed", "pruned"):
@@ -152,6 +136,36 @@ def test_a_prune_keeps_only_layers_that_no_registry_has(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
+@pytest.mark.parametrize(("is_chosen", "expected"), [(False, {18}), (True, set(range(18, 32)))])
+def test_kept_networks_never_push_new_ones_into_192_168(tmp_path: Path, is_chosen: bool, expected: set[int]) -> None:
+    """A CI host makes a network with a new name for each job. Only subnets that a user chose are avoided."""
+
+    async def story(world: World) -> None:
+        subnets = set()
+        for job in range(20):
+            await world.ask("POST", "/networks/create", {"Name": f"job{job}"}, status=201)
+            ipam = (await world.ask("GET", f"/networks/job{job}")).json["IPAM"]
+            subnets.add(ipam["Config"][0]["Subnet"])
+            await world.ask("DELETE", f"/networks/job{job}", status=204)
+            if is_chosen:
+                await world.ask("POST", "/networks/create", {"Name": f"own{job}", "IPAM": ipam}, status=201)
+                await world.ask("DELETE", f"/networks/own{job}", status=204)
+        assert subnets == {f"172.{number}.0.0/16" for number in expected}
+
+    play(tmp_path, story)
+
+
+def test_a_replacement_leaves_a_restored_network_its_subnet(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.ask("POST", "/networks/create", {"Name": "shop"}, status=201)
+        await world.ask("DELETE", "/networks/shop", status=204)
+        await world.ask("POST", "/networks/create", {"Name": "shop"}, status=201)
+        await world.ask("POST", "/undo/restore?name=shop&replace=1", status=200)
+        assert (await world.ask("GET", "/networks/shop")).json["IPAM"]["Config"][0]["Subnet"] == "172.18.0.0/16"
+
+    play(tmp_path, story)
+
+
 def test_a_new_subnet_avoids_a_route_that_the_host_had_at_the_start(tmp_path: Path) -> None:
     """A VPN may be down during the undo, and come back."""
 
@@ -165,7 +179,7 @@ def test_a_new_subnet_avoids_a_route_that_the_host_had_at_the_start(tmp_path: Pa
         other = {"Name": "other", "IPAM": {"Config": [{"Subnet": "172.18.0.0/16"}]}}
         await world.ask("POST", "/networks/create", other, status=201)
         world.lives.engine._reactors.network_planning.routes_at_start = ("172.19.0.0/16",)
-        await world.ask("POST", "/undo/restore?name=shop&new-subnets=1", status=200)
+        await world.ask("POST", "/undo/restore?name=shop", status=200)
         assert await subnet_of("shop") == "172.20.0.0/16"
 
     play(tmp_path, story)

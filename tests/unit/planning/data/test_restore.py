@@ -194,11 +194,6 @@ def test_the_transaction_brings_all_objects_back(views: Views) -> None:
         ),
         ([SHOP], [image(image_id="new")], "the name shop:latest belongs to another image now; .*undo shop:latest --as"),
         ([kept(network("a", "10.0.0.0/24"))], [network("b", "10.0.0.0/16")], "of network a is in use by network b$"),
-        (
-            [kept(network(name, "10.0.0.0/24", has_automatic_subnets=True)) for name in "ab"],
-            [],
-            "by network a; `docker undo --new-subnets`",
-        ),
     ],
 )
 def test_a_name_or_subnet_in_use_is_refused(
@@ -266,6 +261,7 @@ def automatic_network(name: str, third: int, gateway: str = "") -> KeptState:
             ["10.0.2.0/24 ", "10.0.1.0/24 ", "10.0.3.0/24 "],
             2,
         ),
+        ([automatic_network("a", 1), automatic_network("b", 1)], ["10.0.1.0/24 ", "10.0.2.0/24 "], 1),
         ([kept(network("a", "10.0.0.0/24"))], ["10.0.0.0/24 "], 0),
         ([automatic_network("a", 0), on_network("a", ipv4_address="10.0.0.9")], ["10.0.0.0/24 "], 0),
         ([automatic_network("a", 0), on_network("a", ipv6_address="fd00::9")], ["10.0.0.0/24 "], 0),
@@ -281,7 +277,7 @@ def test_only_an_automatic_subnet_that_is_taken_is_moved(
     selection = subnets.with_free_subnets(restore.Selection(records=tuple(records), notes=("earlier",)), space)
     networks = filter(None, (record.removed.network for record in selection.records))
     assert [f"{pool.subnet} {pool.gateway}" for each in networks for pool in each.settings.pools] == pools
-    check_sentences(selection.notes, ["earlier", *[".0/24, because 10.0.0.0/24 is in use"] * moved])
+    check_sentences(selection.notes, ["earlier", *[".0/24, because 10.0."] * moved])
 
 
 @pytest.mark.parametrize(
