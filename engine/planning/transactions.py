@@ -130,23 +130,28 @@ def add_gateway(
     )
 
 
-def default_route_network(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
-    """Return the network that has a container's default route and published ports.
+def by_precedence(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> list[NetworkState]:
+    """Order a container's networks for its routes and its look-ups of names.
 
-    The highest priority wins, then a network with both address families, then the first name. An internal or overlay
-    network is never chosen. Source: moby libnetwork `Endpoint.Less`.
+    Overlay networks come first. Then the highest priority wins, then a network that is not internal, then one that
+    leads out with both address families, then the first name. Source: moby libnetwork `Endpoint.Less`, `ResolveName`.
     """
 
-    def rank(attachment: NetworkAttachment, settings: NetworkSettings) -> tuple[int, bool, str]:
-        is_dual_stack = settings.enable_ipv4 and settings.enable_ipv6
-        return -attachment.config.gw_priority, not is_dual_stack, settings.name
+    def rank(pair: tuple[NetworkAttachment, NetworkState]) -> tuple[bool, int, bool, bool, str]:
+        attachment, settings = pair[0], pair[1].settings
+        is_overlay = settings.driver == OVERLAY.name
+        has_two_gateways = settings.enable_ipv4 and settings.enable_ipv6 and not (settings.internal or is_overlay)
+        return not is_overlay, -attachment.config.gw_priority, settings.internal, not has_two_gateways, settings.name
 
-    candidates = {
-        rank(attachment, network.settings): network
-        for attachment, network in networks
-        if not network.settings.internal and network.settings.driver != OVERLAY.name
-    }
-    return candidates[min(candidates)] if candidates else None
+    return [network for _, network in sorted(networks, key=rank)]
+
+
+def default_route_network(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
+    """Return the network that has a container's default route and published ports: the first that leads out."""
+    for network in by_precedence(networks):
+        if not network.settings.internal and network.settings.driver != OVERLAY.name:
+            return network
+    return None
 
 
 def _reserve_ports(

@@ -84,7 +84,7 @@ _OWN_ADDRESS = re.compile(r"(\b172\.17\.0\.|\b10\.77\.\d\.|fd77::)(?![01]\b|100\
 
 
 class InsideMachine(TwinMachine):
-    """Topics are `run.<probe>`, `exec.<probe>`, `connect` and `logs`. The container `other` runs on `na`."""
+    """Topics are `run.<probe>`, `exec.<probe>`, `connect`, `resolve` and `logs`. The container `other` runs on `na`."""
 
     def __init__(self, twins: Twins) -> None:
         super().__init__(twins)
@@ -122,6 +122,24 @@ class InsideMachine(TwinMachine):
             return {"connect": status, "routes": _probe(daemon, first, ["exec", container])["routes"]}
 
         self.twins.same("connect", observe)
+
+    @step(networks=st.lists(one_of(*_NETWORKS), min_size=2, unique=True), preferred=one_of("", *_NETWORKS))
+    def resolve(self, networks: list[str], preferred: str) -> None:
+        """Look up a container with which several networks are shared. The `preferred` one has a higher priority."""
+        name = f"peer{len(self.twins.history)}"
+
+        def observe(daemon: Daemon) -> list[str]:
+            for container in (name, f"{name}-client"):
+                daemon.cli("create", f"--name={container}", f"--network={networks[0]}", "busybox", *IDLE.split())
+                daemon.cli("network", "disconnect", networks[0], container)
+                for network in networks:
+                    body = {"Container": container, "EndpointConfig": {"GwPriority": int(network == preferred)}}
+                    daemon.post(f"/networks/{network}/connect", body)
+                daemon.cli("start", container)
+            answer = daemon.out("exec", f"{name}-client", "nslookup", "-type=a", f"{name}.")
+            return re.findall(r"Address: (10\.77\.\d+)", answer)
+
+        self.twins.same("resolve", observe)
 
     @step(driver=one_of(*LOG_DRIVERS), output=st.lists(one_of(*OUTPUTS), min_size=1, max_size=4), tty=st.booleans())
     def logs(self, driver: str, output: list[str], tty: bool) -> None:

@@ -11,7 +11,7 @@ from tests.support.engine import Daemon
 from tests.support.images import add, busybox_layer, image_of
 from tests.twin.inside import InsideMachine
 from tests.twin.machine import explore, trial
-from tests.twin.twins import Twins
+from tests.twin.twins import CURRENT_VERSION, Twins
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -26,6 +26,14 @@ def test_fixed_containers(twins: Twins) -> None:
 
 def test_a_dual_stack_network_takes_the_default_route(twins: Twins) -> None:
     InsideMachine(twins).connect("bridge", "dual", leaves_first=False)
+
+
+def test_a_name_resolves_on_the_network_with_the_default_route(twins: Twins) -> None:
+    machine = InsideMachine(twins)
+    machine.resolve(["internal", "na"], preferred="")
+    machine.resolve(["na", "dual"], preferred="")
+    if twins.peer_version >= CURRENT_VERSION:
+        machine.resolve(["dual", "internal"], preferred="internal")
 
 
 @pytest.mark.parametrize("driver", ["json-file", "local", "syslog"])

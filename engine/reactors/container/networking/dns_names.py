@@ -19,7 +19,8 @@ from engine.drivers.interfaces.network import LinkAliases, NameRecord, Resolver,
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.files import closing_fd
-from engine.reactors.network.joins import name_records
+from engine.planning.transactions import by_precedence
+from engine.reactors.network.joins import DEFAULT_ATTACHMENT, name_records
 from engine.reactors.settings import LiveSettings
 
 
@@ -65,14 +66,19 @@ class DnsNames:
             if before.get(network_id) != records.get(network_id):
                 self._resolver.publish(network_id, records.get(network_id, ()), remote=True)
 
-    def resolver_networks(self, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
-        """Return the user-defined networks of the endpoints. Without any, the engine's resolver is not used."""
+    def resolver_networks(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
+        """Return the user-defined networks of the endpoints, in the order in which names are looked up.
+
+        Without any, the engine's resolver is not used.
+        """
+        requests = {attachment.network_id or attachment.name: attachment for attachment in state.networks}
         networks = [self._store.views.networks.get(endpoint.network_id) for endpoint in endpoints]
-        return tuple(
-            network.network_id
+        pairs = [
+            (requests.get(network.network_id, DEFAULT_ATTACHMENT), network)
             for network in networks
             if network is not None and network.user_defined and network.settings.driver_record.has_interfaces
-        )
+        ]
+        return tuple(network.network_id for network in by_precedence(pairs))
 
     def is_served(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> bool:
         """Whether a container uses the engine's resolver: on a user-defined network, or with an egress list on any.
@@ -81,7 +87,7 @@ class DnsNames:
         """
         has_address = any(endpoint.ipv4_address or endpoint.ipv6_address for endpoint in endpoints)
         on_any_network = self._is_rootless or egress_policy(state.host) is not None
-        return bool(self.resolver_networks(endpoints)) or (has_address and on_any_network)
+        return bool(self.resolver_networks(state, endpoints)) or (has_address and on_any_network)
 
     def address(self, state: ContainerState) -> str:
         """Return the address at which a container reaches the engine's resolver."""
@@ -143,7 +149,7 @@ class DnsNames:
             await self._serve(state, netns_fd, endpoints)
 
     async def _serve(self, state: ContainerState, netns_fd: int | None, endpoints: Sequence[Endpoint]) -> None:
-        networks = self.resolver_networks(endpoints)
+        networks = self.resolver_networks(state, endpoints)
         configured = self.configured_upstreams(state)
         if egress_policy(state.host) is not None and self._are_internal(endpoints):
             configured = ()  # They would be queried from the host, which is a way out of an internal network.
