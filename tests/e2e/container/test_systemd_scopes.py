@@ -95,20 +95,11 @@ def test_an_update_of_the_block_weight_reaches_bfq(engine: Engine) -> None:
     subprocess.run(["modprobe", "bfq"], check=True)
     container_id = engine.out("run", "-d", "--blkio-weight", "300", "busybox", "sleep", "1000")
     weight = GROUPS / "system.slice" / scope_of(container_id) / "io.bfq.weight"
-    seen = [weight.read_text()]
+    assert weight.read_text() == "default 300\n"
     engine.cli("update", "--blkio-weight", "700", container_id)
-    seen.append(weight.read_text())
-    engine.restart()
-    container_id = engine.out("run", "-d", "--blkio-weight", "300", "busybox", "sleep", "1000")
-    weight = GROUPS / "system.slice" / scope_of(container_id) / "io.bfq.weight"
-    seen.append(weight.read_text())
-    engine.cli("update", "--blkio-weight", "700", container_id)
-    seen.append(weight.read_text())
-    engine.cli("update", "--pids-limit", "700", container_id)
-    seen.append(weight.read_text())
+    assert weight.read_text() == "default 700\n"
     systemctl("daemon-reload")
-    seen.append(weight.read_text())
-    assert seen == [], systemctl("--version")
+    assert weight.read_text() == "default 700\n"
 
 
 @only_in_trial("guest")

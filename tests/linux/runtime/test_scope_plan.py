@@ -65,6 +65,11 @@ def test_limits_are_converted_to_unit_properties(resources: dict[str, Any], expe
     assert {name: value for name, (_, value) in scope_plan.properties(resources, "io.weight")} == expected
 
 
+@pytest.mark.parametrize(("weight", "io_weight"), [(10, 10), (100, 100), (300, 2300), (1000, 10000)])
+def test_systemd_gets_the_weight_that_it_converts_to_the_requested_one_of_bfq(weight: int, io_weight: int) -> None:
+    assert scope_plan.properties({"blockIO": {"weight": weight}}, "io.bfq.weight") == [("IOWeight", ("t", io_weight))]
+
+
 def test_a_reservation_of_minus_one_reserves_nothing() -> None:
     assert scope_plan.properties({"memory": {"reservation": -1}}, "io.weight") == [("MemoryLow", ("t", 0))]
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import platform
+from collections.abc import Sequence
 
 import msgspec
 
@@ -111,6 +112,11 @@ def discover() -> HostFacts:
     )
 
 
+def with_current_block_weight(facts: HostFacts) -> HostFacts:
+    """Look again for the file of block I/O weights. BFQ's appears when its module is loaded, as for a new disk."""
+    return msgspec.structs.replace(facts, block_weight=_block_weight(facts.version, facts.hierarchies, facts.unified))
+
+
 def user_manager() -> str:
     """Return the cgroup of this user's own systemd; "" if there is none with cgroup v2 and a bus."""
     uid = rootless.user_id()
@@ -155,7 +161,7 @@ def _swap(version: int, hierarchies: list[Hierarchy], unified: str) -> bool:
     )
 
 
-def _block_weight(version: int, hierarchies: list[Hierarchy], unified: str) -> str:
+def _block_weight(version: int, hierarchies: Sequence[Hierarchy], unified: str) -> str:
     """Return the file for block I/O weights: BFQ's if that scheduler is used, as runc prefers it."""
     if version == 2:
         present = limit_files(unified)

@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from engine.drivers.linux.host.cgroups import HostFacts
+from engine.drivers.linux.host.cgroups import HostFacts, with_current_block_weight
 from engine.drivers.linux.runtime import cgroup_plan, limits, scope_plan, systemd
 from engine.drivers.linux.supervisor import cgroups
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
@@ -38,6 +38,11 @@ class ContainerGroups:
     def path(self, container_id: str) -> str:
         """Return a container's cgroup path below every root."""
         return self._paths.get(container_id, f"/docker/{container_id}")
+
+    def refresh_facts(self, resources: Mapping[str, Any]) -> None:
+        """Read those facts again that can change, if these limits depend on them."""
+        if resources.get("blockIO"):
+            self.facts = with_current_block_weight(self.facts)
 
     def learn(self, paths: Mapping[str, str]) -> None:
         self._paths |= paths
@@ -109,6 +114,7 @@ class ContainerGroups:
         """Apply new limits (`linux.resources` of an OCI spec), all or none. Raises as `set_frozen`."""
         if not self.facts.has_cgroups:
             return  # the rules have discarded all limits, with warnings
+        self.refresh_facts(resources)
         path = self.path(container_id)
         scope = scope_plan.Scope.at(path)
         if scope is not None:

@@ -306,6 +306,7 @@ class LinuxRuntime:
     async def _start_native(self, launch: Launch, gate_fd: int) -> int:
         spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
         compiled = self._compile(spec_filter) if spec_filter else Filter()
+        self._groups.refresh_facts((launch.spec.get("linux") or {}).get("resources") or {})
         start_plan = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
         if any("id_map" in mount for mount in start_plan["mounts"]):
             await self._require_extension("idmap")

@@ -124,20 +124,28 @@ def properties(resources: Mapping[str, Any], block_weight: str) -> list[Property
 
 def _block_io(block: Mapping[str, Any], block_weight: str) -> list[Property]:
     result: list[Property] = []
-    if block_weight != "io.bfq.weight":  # systemd knows only the other file
-        if block.get("weight"):
-            result.append(("IOWeight", ("t", io_weight(block["weight"]))))
-        weights = [
-            (_block_node(entry), io_weight(entry["weight"]) if entry["weight"] else 100)
-            for entry in block.get("weightDevice") or ()
-        ]
-        if weights:
-            result.append(("IODeviceWeight", ("a(st)", weights)))
+    scale = _weight_for_bfq if block_weight == "io.bfq.weight" else io_weight
+    if block.get("weight"):
+        result.append(("IOWeight", ("t", scale(block["weight"]))))
+    weights = [
+        (_block_node(entry), scale(entry["weight"]) if entry["weight"] else 100)
+        for entry in block.get("weightDevice") or ()
+    ]
+    if weights:
+        result.append(("IODeviceWeight", ("a(st)", weights)))
     for key, name in _IO_MAX.items():
         rates = [(_block_node(entry), entry["rate"] or 2**64 - 1) for entry in block.get(key) or ()]
         if rates:
             result.append((name, ("a(st)", rates)))
     return result
+
+
+def _weight_for_bfq(weight: int) -> int:
+    """Return the IOWeight for which systemd writes this number to io.bfq.weight. It scales 100..10000 to 100..1000.
+
+    Source: systemd src/basic/cgroup-util.h, BFQ_WEIGHT.
+    """
+    return weight if weight <= 100 else 100 + (weight - 100) * 11
 
 
 def _block_node(entry: Mapping[str, Any]) -> str:
