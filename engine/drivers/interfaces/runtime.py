@@ -101,6 +101,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     namespace_owners: Mapping[int, str] = {}
     """The ids of the containers that `spec` names by `/proc/PID`, by that pid. The start fails if one of them has
     ended, because its pid may belong to another process by now."""
+    prints_exec_error: bool = False
+    """If the kernel refuses the program, such as a script whose interpreter is missing, the start succeeds: the process
+    prints the error and exits with 255. Execs and external runtimes always do that. Otherwise the start fails."""
 
 
 class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):

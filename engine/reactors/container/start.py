@@ -234,6 +234,7 @@ class StartHandler:
                 runtime=runtime,
                 netns_fd=sandboxing.netns_fd,
                 namespace_owners=owner_pids,
+                prints_exec_error=True,
                 checkpoint=state.restored_from
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import struct
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -40,6 +44,29 @@ def test_run_exits_with_the_commands_exit_code(engine: Engine, command: tuple[st
     if code == 137:
         command = ("sh", "-c", "sh -c 'kill -9 $$'; exit $?")
     assert engine.cli("run", "--rm", "busybox", *command, check=False).returncode == code
+
+
+@pytest.mark.runc_since("1.2")
+@pytest.mark.parametrize(
+    ("program", "error"),
+    [("crlf", "no such file or directory"), ("text", "exec format error"), ("capable", "operation not permitted")],
+)
+def test_a_program_that_the_kernel_refuses_prints_the_error_and_exits_255(
+    engine: Engine, tmp_path: Path, program: str, error: str
+) -> None:
+    """The container has started, so `docker logs` has the reason and a restart policy applies."""
+    (tmp_path / "crlf").write_bytes(b"#!/bin/sh\r\n")
+    (tmp_path / "text").write_text("true\n")
+    shutil.copy("/bin/busybox", tmp_path / "capable")
+    (tmp_path / program).chmod(0o755)
+    net_bind_service = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
+    os.setxattr(tmp_path / "capable", "security.capability", net_bind_service)
+    options = (f"--volume={tmp_path}:/programs", "--cap-drop=ALL", "busybox")
+    expected = (255, f"exec /programs/{program}: {error}\n")
+    done = engine.cli("run", "--name=refused", *options, f"/programs/{program}", check=False)
+    assert (done.returncode, done.stderr) == (255, engine.cli("logs", "refused").stderr) == expected
+    done = engine.cli("exec", engine.out("run", "-d", *options, "sleep", "999"), f"/programs/{program}", check=False)
+    assert (done.returncode, done.stderr) == expected
 
 
 def test_run_of_a_missing_command_exits_127(engine: Engine) -> None:

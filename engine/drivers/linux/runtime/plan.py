@@ -128,7 +128,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "sysctls": [(sysctl_path(name), value) for name, value in (linux.get("sysctl") or {}).items()],
         "hostname": spec.get("hostname") or "",
         "oom_score_adj": spec["process"].get("oomScoreAdj"),
-        "process": process_plan(spec["process"], filter_),
+        "process": process_plan(spec["process"], filter_) | {"prints_exec_error": launch.prints_exec_error},
         "stdio": stdio_plan(launch.stdio, launch.log, logs),
     }
 
@@ -267,7 +267,7 @@ def exec_plan(launch: ExecLaunch, facts: HostFacts) -> ExecPlan:
         "document": msgspec.json.encode(_external_process(launch.process, launch.stdio, facts)),
         "keyring": keyring(launch.container_id),
         "oom_score_adj": launch.process.get("oomScoreAdj"),
-        "process": process_plan(launch.process, Filter()),
+        "process": process_plan(launch.process, Filter()) | {"prints_exec_error": True},
         "stdio": stdio_plan(launch.stdio, LogSpec(driver="none"), {}),
     }
 

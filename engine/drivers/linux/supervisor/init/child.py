@@ -443,7 +443,7 @@ def _run(
     report.write("ready")
     kernel.prctl(kernel.PR_SET_PDEATHSIG, 0)  # programs outlive the supervisor; a change of user has cleared it already
     pre_exec.apply_seccomp(process)
-    pre_exec.execute(path, process["args"], environment)
+    pre_exec.execute(path, process, environment)
 
 
 def install_stdio(sources: tuple[int, int, int]) -> None:

@@ -31,6 +31,10 @@ SECCOMP_CAPABILITIES = 1 << 21 | 1 << 8
 """CAP_SYS_ADMIN and CAP_SETPCAP, which a user other than root needs to load a filter."""
 
 
+EXEC_FAILED = 255
+"""The exit code of a process that the kernel has refused to execute its program, as with runc."""
+
+
 class ExecError(Exception):
     """The program cannot be run.
 
@@ -299,11 +303,16 @@ def _check_executable(name: str, path: str) -> None:
         raise ExecError(f'exec: "{name}": permission denied', 126, errno.EACCES)
 
 
-def execute(path: str, arguments: list[str], environment: dict[str, str]) -> NoReturn:
+def execute(path: str, process: ProcessPlan, environment: dict[str, str]) -> NoReturn:
     try:
-        os.execve(path, arguments, environment)
+        os.execve(path, process["args"], environment)
     except OSError as error:
         text = (error.strerror or "").lower()
+        if process.get("prints_exec_error"):
+            try:
+                os.write(2, os.fsencode(f"exec {path}: {text}\n"))
+            finally:
+                os._exit(EXEC_FAILED)
         code = {errno.ENOENT: 127, errno.ENOTDIR: 127}.get(error.errno or 0, 126)
         if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC, errno.EISDIR, errno.EPERM):
             code = 128

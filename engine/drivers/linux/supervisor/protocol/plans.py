@@ -140,7 +140,10 @@ class FilterPlan(TypedDict):
 
 
 class ProcessPlan(Confinement, FilterPlan):
-    """A program and its user. Capabilities are bit masks, and `umask` is -1 if it stays unchanged."""
+    """A program and its user. Capabilities are bit masks, and `umask` is -1 if it stays unchanged.
+
+    Supervisors up to 0.5.0 ignore `prints_exec_error` (see `Launch`), and fail the start.
+    """
 
     args: list[str]
     env: list[str]
@@ -156,6 +159,7 @@ class ProcessPlan(Confinement, FilterPlan):
     inheritable: int
     ambient: int
     no_new_privileges: bool
+    prints_exec_error: NotRequired[bool]
 
 
 class StdioPlan(TypedDict):
