@@ -52,6 +52,14 @@ async def test_a_user_is_read_again_only_when_the_files_have_changed(port: Runti
     assert (await look_up(identities, "ahab", launch, pid)).uid == 33
 
 
+async def test_an_exec_in_a_container_that_has_just_ended_is_refused_as_not_running(port: RuntimeFixture) -> None:
+    launch = port.launch("true")
+    pid = await port.runtime.start(launch)
+    await port.exit_of(launch)
+    with pytest.raises(DriverError, match=f"^container {launch.container_id} is not running$"):
+        await look_up(LinuxIdentities(Launcher(), trio.CapacityLimiter(1)), "sailor", launch, pid)
+
+
 async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, tmp_path: Path) -> None:
     """Their file system may be a server that does not respond."""
     identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))

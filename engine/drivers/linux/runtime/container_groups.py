@@ -15,9 +15,10 @@ import trio
 
 from engine.drivers.linux.host.cgroups import HostFacts, with_current_block_weight
 from engine.drivers.linux.runtime import cgroup_plan, limits, scope_plan, systemd
+from engine.drivers.linux.runtime.start_errors import not_running
 from engine.drivers.linux.supervisor import cgroups
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError
 
 FREEZE_DEADLINE_S = 10.0
 FREEZE_POLL_S = 0.005
@@ -85,7 +86,7 @@ class ContainerGroups:
                     await trio.sleep(FREEZE_POLL_S)
         except (OSError, trio.TooSlowError) as error:
             if _is_gone(error):
-                raise _not_running("freeze", container_id) from error
+                raise not_running("freeze", container_id) from error
             raise DriverError("freeze", f"cannot change the freezer of {container_id}: {error}") from error
 
     async def clear_delegated(self, container_id: str) -> None:
@@ -129,7 +130,7 @@ class ContainerGroups:
                     await trio.to_thread.run_sync(cgroups.kill, holder, limiter=_FILES)
         except OSError as error:
             if _is_gone(error):
-                raise _not_running("update", container_id) from error
+                raise not_running("update", container_id) from error
             message = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
             raise DriverError("update", message, errno=error.errno or 0) from error
 
@@ -197,10 +198,6 @@ def _is_gone(error: Exception) -> bool:
     systemd removes an empty scope at once, possibly between opening a file and reading it.
     """
     return isinstance(error, OSError) and error.errno in (errno.ENOENT, errno.ENODEV)
-
-
-def _not_running(verb: str, container_id: str) -> DriverError:
-    return DriverError(verb, f"container {container_id} is not running", kind=ErrorKind.CONFLICT)
 
 
 def _exists(path: str) -> bool:

@@ -49,7 +49,9 @@ from engine.drivers.linux.runtime.start_errors import (
     CREATE_PREFIX,
     EXEC_PREFIX,
     START_PREFIX,
+    is_exiting,
     last_runtime_error,
+    not_running,
     start_error,
 )
 from engine.drivers.linux.seccomp.compiler import Filter, filter_of
@@ -282,7 +284,7 @@ class LinuxRuntime:
             prefix = START_PREFIX + "error during container init: " if is_native else CREATE_PREFIX
             error = start_error("start", prefix, failure)
             # The owner of a shared namespace can crash at any step of the start, and may be restarted.
-            error.retriable |= any(map(_is_exiting, launch.namespace_owners))
+            error.retriable |= any(map(is_exiting, launch.namespace_owners))
             raise error from failure
         key = (launch.container_id, launch.run, "")
         if key not in self._exits:
@@ -401,6 +403,8 @@ class LinuxRuntime:
             with container_deadline("execute"):
                 pid = await self._connection.request(messages.EXECUTE, prepared)
         except SupervisorError as failure:
+            if launch.container_pid and is_exiting(launch.container_pid):
+                raise not_running("execute", launch.container_id) from failure
             raise start_error("execute", EXEC_PREFIX, failure) from failure
         except DriverError as error:
             if error.errno == errno.ETIMEDOUT:  # Otherwise the program could still run after this error.
@@ -661,15 +665,6 @@ def _usage(counters: Mapping[str, int] | None) -> Usage | None:
 
 def _valid_fds(*fds: int) -> tuple[int, ...]:
     return tuple(fd for fd in fds if fd >= 0)
-
-
-def _is_exiting(pid: int) -> bool:
-    """Return whether a process has ended or is about to. It gives up its root first, and then its namespaces."""
-    try:
-        os.readlink(f"/proc/{pid}/root")
-    except OSError as error:
-        return error.errno in (errno.ENOENT, errno.ESRCH)
-    return False
 
 
 def _read(path: str) -> str:

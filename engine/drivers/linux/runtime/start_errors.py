@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 
 import msgspec
 
@@ -46,6 +47,19 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
     has_systemd_failed = any(phrase in lower for phrase in _ERRORS_OF_SYSTEMD)
     retriable = lacks_mount_source or has_systemd_failed or failure.errno in _ERRORS_OF_SHARES
     return DriverError(operation, prefix + text, kind=kind, errno=failure.errno, exit_code=code, retriable=retriable)
+
+
+def not_running(operation: str, container_id: str) -> DriverError:
+    return DriverError(operation, f"container {container_id} is not running", kind=ErrorKind.CONFLICT)
+
+
+def is_exiting(pid: int) -> bool:
+    """Return whether a process has ended or is about to. It gives up its root first, and then its namespaces."""
+    try:
+        os.readlink(f"/proc/{pid}/root")
+    except OSError as error:
+        return error.errno in (errno.ENOENT, errno.ESRCH)
+    return False
 
 
 def last_runtime_error(log: str) -> str:

@@ -20,6 +20,7 @@ import trio
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host.user_paths import container_deadline
+from engine.drivers.linux.runtime.start_errors import not_running
 from engine.drivers.linux.sandbox.launcher import Call, Launcher, Task
 from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
 from engine.drivers.linux.storage.tasks.fields import RunningUserFields, User, UserFields
@@ -112,7 +113,11 @@ class LinuxIdentities:
         user, groups = query
         # The container's file system may never answer. That must delay only this container.
         limiter = self._own_limiters.setdefault(container_id, trio.CapacityLimiter(WORKERS_PER_CONTAINER))
-        with closing_fd(os.open(f"/proc/{pid}", _DIRECTORY)) as process, container_deadline(_OPERATION):
+        try:
+            process = os.open(f"/proc/{pid}", _DIRECTORY)
+        except (FileNotFoundError, ProcessLookupError):
+            raise not_running(_OPERATION, container_id) from None
+        with closing_fd(process), container_deadline(_OPERATION):
             call = LOOK_UP_IN_RUNNING(
                 root="/", user=user, groups=groups, process=OpenFile(process), with_mounts=True, writable=False
             )
