@@ -101,6 +101,19 @@ def execute(engine: Engine) -> Iterator[Samples]:
         yield {"exec_ms": time_ms(engine.api.execute, container, "true")}
 
 
+def binary_output(engine: Engine) -> Iterator[Samples]:
+    """Log random bytes, as a container does that writes a compressed archive to its stdout."""
+    while True:
+        wait_until_idle(2)
+        cpu_ms = engine.host.cpu_ms()
+        container = engine.api.start("head", "-c", "50000000", "/dev/urandom")
+        engine.api.wait(container)
+        wait_until_idle(2)
+        samples = {"binary_output_cpu_ms": engine.host.cpu_ms() - cpu_ms}
+        engine.api.remove(container)
+        yield samples
+
+
 def reads(engine: Engine) -> Iterator[Samples]:
     running = concurrently(engine.api.start_idle, 20)
     concurrently(lambda: engine.api.create("true"), 80)
@@ -262,6 +275,7 @@ MEASURES = {
     "run": Measure(run, 25, 15),
     "parallel": Measure(parallel, 3, 18, warms_up=False),
     "exec": Measure(execute, 30, 6),
+    "binary-output": Measure(binary_output, 3, 60, warms_up=False),
     "cli": Measure(cli, 12, 10),
     "compose": Measure(compose, 3, 35, warms_up=False),
     "reads": Measure(reads, 30, 8),

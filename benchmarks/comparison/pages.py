@@ -31,6 +31,7 @@ ROWS = [
     Row("run", "remove_ms", "Remove alone"),
     Row("parallel", "parallel_per_s", "Containers run by eight clients at once", is_in_readme=True),
     Row("exec", "exec_ms", "Exec"),
+    Row("binary-output", "binary_output_cpu_ms", "Log 50 MB of binary output: CPU time"),
     Row("reads", "list_ms", "List 100 containers"),
     Row("reads", "inspect_ms", "Inspect a container", is_in_readme=True),
     Row("reads", "ping_ms", "Ping"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import random
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,16 @@ def test_times_have_no_trailing_zeros() -> None:
 
 def test_invalid_bytes_become_replacement_characters_one_each() -> None:
     assert escape(b"\xff\xc3\xa9\xed\xa0\x80\xe2\x80\xa8") == "\\ufffdé".encode() + b"\\ufffd" * 3 + b"\\u2028"
+
+
+def test_question_marks_and_zero_bytes_are_kept_beside_invalid_bytes() -> None:
+    assert escape(b"?\0\xff?\xef\xbf\xbd") == b"?\\u0000\\ufffd?\xef\xbf\xbd"
+
+
+def test_binary_output_costs_little_more_than_decoding_it() -> None:
+    """It takes three times as long. With a Python function for each invalid byte, it would be ten times."""
+    data = random.Random(0).randbytes(1 << 18)
+    assert cpu_time_s(lambda: escape(data)) < 6 * cpu_time_s(lambda: data.decode(errors="surrogateescape"))
 
 
 @given(st.lists(st.binary(max_size=200), max_size=8))

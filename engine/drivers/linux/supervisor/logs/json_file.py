@@ -9,7 +9,6 @@ over the chunk. All lines of a chunk have the same time.
 
 from __future__ import annotations
 
-import codecs
 import time
 
 from .files import LogFile
@@ -33,14 +32,6 @@ _ESCAPES = (
 )
 
 
-def _lone_byte(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeEncodeError)
-    return "\\ufffd" * (error.end - error.start), error.end
-
-
-codecs.register_error("docker.json", _lone_byte)
-
-
 def escape(data: bytes) -> bytes:
     """Escape the content of a JSON string, except newlines.
 
@@ -50,11 +41,18 @@ def escape(data: bytes) -> bytes:
     for raw, escaped in _ESCAPES:
         if raw in data:
             data = data.replace(raw, escaped)
-    if not data.isascii():
-        text = data.decode("utf-8", "surrogateescape")
-        data = text.encode("utf-8", "docker.json")
-        data = data.replace(b"\xe2\x80\xa8", b"\\u2028").replace(b"\xe2\x80\xa9", b"\\u2029")
-    return data
+    return data if data.isascii() else _escape_non_ascii(data)
+
+
+def _escape_non_ascii(data: bytes) -> bytes:
+    """Escape invalid bytes and Unicode's line separators, in data without zero bytes.
+
+    Only the codec's own error handlers are fast, and `replace` writes a question mark for each invalid byte. Zero bytes
+    stand for the real question marks meanwhile.
+    """
+    text = data.replace(b"?", b"\0").decode("utf-8", "surrogateescape")
+    text = text.replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
+    return text.encode("utf-8", "replace").replace(b"?", b"\\ufffd").replace(b"\0", b"?")
 
 
 def timestamp(ns: int) -> bytes:
