@@ -272,7 +272,7 @@ async def test_a_killed_copier_is_replaced_and_output_goes_on(port: RuntimeFixtu
         await first.client.stream.send_all(b"one\n")
         await first.client.read_until(b"one\n")
         os.kill((await port.runtime._connection.request(HELLO, {}))["copier"], signal.SIGKILL)
-        assert await first.reason() == "gone"
+        assert await first.reason() == "cut"
         second = Attachment(port, nursery, launch.container_id, stdin=True)
         await second.client.stream.send_all(b"two\n")
         assert await second.client.read_all() == b"two\n"

@@ -1,26 +1,27 @@
 """Turns a request's connection into a raw duplex stream, which another process can take over.
 
-Owns the response headers (101 or 200), and the object for the route. connection.py releases the socket. Source: moby
-daemon/server/router/container (attach, exec start); Engine API "Hijacking".
+Owns the response headers (101 or 200), the object for the route, and the end of an attached client's connection.
+connection.py releases the socket. Source: moby daemon/server/router/container (attach, exec start); Engine API
+"Hijacking".
 """
 
 from __future__ import annotations
 
-import fcntl
 import socket
-import struct
-import termios
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, cast
 
 import trio
 
+from engine.api.http.errors import status_and_message
 from engine.api.http.request import EngineRequest
 from engine.api.http.responses import empty
 from engine.api.http.sending import send_at_once
+from engine.api.http.streaming import frame
 from engine.api.http.versions import COMMON_HEADERS
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.sockets.closing import half_close_and_drain, undelivered_bytes
 
 if TYPE_CHECKING:
     from engine.api.http.connection import Connection
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 RAW_STREAM = "application/vnd.docker.raw-stream"
 MULTIPLEXED_STREAM = "application/vnd.docker.multiplexed-stream"
 MULTIPLEXED_SINCE = (1, 42)
+SYSTEM_ERROR = 3
+"""The stream number of a frame that Docker's clients return as an error."""
 
 HEAD_WAIT_S, POLL_INTERVAL_S = 1.0, 0.001
 """How long output waits until the client has read the response headers, and how often that is checked."""
@@ -49,6 +52,7 @@ class Hijacked:
         """Data that the client sent after its request, which is the beginning of its input."""
         self.listening = True
         """Whether data can be sent without waiting for the client to read the headers; see copier/clients.py."""
+        self._is_abandoned = False
 
     @property
     def fd(self) -> int:
@@ -62,7 +66,7 @@ class Hijacked:
         """
         if not self.listening:
             with trio.move_on_after(HEAD_WAIT_S):
-                while _unread_bytes(self.fd):  # noqa: ASYNC110 - there is no event for what the other side reads
+                while undelivered_bytes(self.fd):  # noqa: ASYNC110 - there is no event for what the other side reads
                     await trio.sleep(POLL_INTERVAL_S)
             self.listening = True
         rest = send_at_once(self._stream, data)
@@ -76,6 +80,18 @@ class Hijacked:
         """Shut down sending before the connection is closed. Only for a stream that no other process uses."""
         with suppress(OSError):
             self._stream.socket.shutdown(socket.SHUT_WR)
+
+    def abandon(self) -> None:
+        """Leave the end of the connection to the process that has taken the stream over."""
+        self._is_abandoned = True
+
+    async def end(self, last_message: bytes = b"") -> None:
+        """End the connection without a reset, unless it was abandoned."""
+        if self._is_abandoned:
+            return
+        if last_message:
+            await self.send_all(last_message)
+        await half_close_and_drain(self._stream.socket)
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
         """Return the client's next bytes, b"" at the end. For streams that the engine serves itself."""
@@ -101,14 +117,6 @@ def head(upgrade: str, content_type: str) -> bytes:
         lines = ["HTTP/1.1 200 OK", f"Content-Type: {content_type}"]
     lines += [f"{name}: {value}" for name, value in COMMON_HEADERS.items()]
     return ("\r\n".join(lines) + "\r\n\r\n").encode("latin-1")
-
-
-def _unread_bytes(fd: int) -> int:
-    """Return how much sent data the other side has not read; 0 if unknown."""
-    try:
-        return int(struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0])
-    except OSError:
-        return 0
 
 
 @asynccontextmanager
@@ -138,3 +146,19 @@ async def hijack(request: EngineRequest, *, multiplexed: bool, response_head: by
         yield client
     finally:
         connection.finish()
+
+
+@asynccontextmanager
+async def attachment(request: EngineRequest, *, multiplexed: bool) -> AsyncIterator[Hijacked]:
+    """Like `hijack`, for the stdio of a process: the connection ends with the block, and an error reaches the client.
+
+    After a cancellation the connection stays as it is, because the copier continues it while the engine restarts.
+    """
+    async with hijack(request, multiplexed=multiplexed) as client:
+        try:
+            yield client
+        except Exception as error:
+            message = status_and_message(error)[1].encode(errors="replace")
+            await client.end(frame(SYSTEM_ERROR, message) if multiplexed else message + b"\r\n")
+            raise
+        await client.end()

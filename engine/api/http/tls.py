@@ -21,6 +21,7 @@ from engine.api.http.connection import LINGER_S, READ_BYTES
 from engine.api.http.peer import Peer
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.lib.concurrency.quotas import client_of
+from engine.lib.sockets.closing import half_close_and_drain, reset_on_close
 from engine.lib.tls.handshakes import NO_COMPRESSED_CERTIFICATES
 from engine.lib.tls.stream import TlsStream
 
@@ -96,6 +97,8 @@ class TlsTerminator:
             secure = TlsStream(stream, self._context, server_side=True)
             if not await self._handshake(secure, stream, peer):
                 return
+            # The relay ends with the engine, and Go takes a connection that ends without close_notify for complete.
+            reset_on_close(stream.socket, enabled=True)
             relay_end, server_end = trio.socket.socketpair()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(handle, trio.SocketStream(server_end), peer)
@@ -118,7 +121,7 @@ class TlsTerminator:
                 if trio.current_time() >= self._quiet_until:
                     self._quiet_until = trio.current_time() + WARNING_INTERVAL_S
                     logger.warning("TLS handshake error from %s: %s", peer.address, error.__cause__)
-                await _linger(stream)  # so that the client reads the alert
+                await half_close_and_drain(stream.socket)  # so that the client reads the alert
                 return False
             finally:
                 self._handshakes.pop(scope, None)
@@ -146,22 +149,18 @@ async def _relay(secure: TlsStream, decrypted: trio.SocketStream) -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(copy_input, name="TLS input")
-        with contextlib.suppress(*_DISCONNECTS):
+        try:
             while data := await decrypted.receive_some(READ_BYTES):
                 await secure.send_all(data)
-        nursery.cancel_scope.cancel()
+        except _DISCONNECTS:
+            nursery.cancel_scope.relative_deadline = LINGER_S  # for the input that the client has sent before it left
+        else:
+            nursery.cancel_scope.cancel()
 
 
 async def _close(secure: TlsStream, stream: trio.SocketStream) -> None:
+    reset_on_close(stream.socket, enabled=False)
     with stream.socket.dup() as duplicate:
         with trio.move_on_after(HANDSHAKE_S):
             await secure.aclose()
-        await _linger(trio.SocketStream(duplicate))
-
-
-async def _linger(stream: trio.SocketStream) -> None:
-    """Discard input for a while. Closing with unread input would reset the connection, and lose the last bytes."""
-    await stream.send_eof()
-    with trio.move_on_after(LINGER_S):
-        while await stream.receive_some(READ_BYTES):
-            pass
+        await half_close_and_drain(duplicate)

@@ -26,6 +26,7 @@ BINARY_SINCE = (1, 28)
 """Older clients get text frames. Source: moby container_routes.go."""
 READ_BYTES = 65536
 NORMAL_CLOSURE = 1000
+INTERNAL_ERROR = 1011
 CLOSE_WAIT_S = 2.0
 """How long a client has to answer a close. A client that is disconnected before it has answered reports an error."""
 
@@ -36,6 +37,7 @@ class WebSocket:
     def __init__(self, client: Hijacked, connection: WSConnection, *, binary: bool) -> None:
         self._client = client
         self._connection = connection
+        self.close_code = NORMAL_CLOSURE
         self._sending = trio.Lock()
         self._text = None if binary else codecs.getincrementaldecoder("utf-8")("replace")
 
@@ -47,7 +49,7 @@ class WebSocket:
             await self._send_event(TextMessage(data=text))
 
     async def close(self) -> None:
-        await self._send_event(CloseConnection(code=NORMAL_CLOSURE))
+        await self._send_event(CloseConnection(code=self.close_code))
 
     async def received(self) -> AsyncIterator[bytes]:
         """Yield what the client sends, until it closes or disconnects. Answers pings."""

@@ -330,7 +330,7 @@ class _Pipes:
                 del buffer[:end]
                 if stream == _STDOUT and data:
                     return data
-                self._on_output(stream, data)
+                self._on_output(min(stream, _STDERR), data)  # 3 is the error of a stream that was cut
                 continue
             with contextlib.suppress(trio.BrokenResourceError):  # the process has ended without reading its input
                 if more := await self._stream.receive_some(max_bytes):

@@ -289,12 +289,18 @@ class StreamEnd(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         reason: `eof` (output and process have ended), `aborted` (the process failed to start), `gone` (the client
-            disconnected) or `detached` (by the detach keys).
+            disconnected), `detached` (by the detach keys), `cut` (the copier has died, and the client gets an error) or
+            `lost` (the engine has lost the supervisor, and the copier continues alone).
         run: The container's run that it was attached to; 0 if unknown.
     """
 
     reason: str
     run: int = 0
+
+    @property
+    def is_orderly(self) -> bool:
+        """Whether the caller ends the connection. Otherwise the copier does, and the caller only closes its socket."""
+        return self.reason not in ("cut", "lost")
 
 
 class Streams(Protocol):

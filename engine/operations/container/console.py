@@ -14,7 +14,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.drivers.interfaces.host import ProcessTable
-from engine.drivers.interfaces.runtime import Meter
+from engine.drivers.interfaces.runtime import Meter, StreamEnd
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.notes import note
@@ -43,20 +43,22 @@ class ContainerConsole:
 
     async def attach(
         self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes = b""
-    ) -> None:
+    ) -> StreamEnd:
         """Attach a socket until the client disconnects, or until the exit of the process is in the log.
 
         Only then may the client see the end of its stream, so that later requests (`inspect`, `network rm`) agree with
         it. `early_input` is what has been read from the socket already.
         """
+        end = StreamEnd(reason="aborted")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cancel_without_process, state, nursery.cancel_scope)
-            await self._copy(state, options, fd, cause, early_input)
+            end = await self._copy(state, options, fd, cause, early_input)
             nursery.cancel_scope.cancel()
+        return end
 
     async def _copy(
         self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes
-    ) -> None:
+    ) -> StreamEnd:
         store = self._store
         container_id = state.container_id
         current_run = state.run if state.alive else 0
@@ -68,6 +70,7 @@ class ContainerConsole:
             await store.pump.until(
                 CONTAINER, container_id, lambda now: now.run > run or (now.settled_runs >= run and not now.alive)
             )
+        return end
 
     async def _cancel_without_process(self, state: ContainerState, scope: trio.CancelScope) -> None:
         """End the attachment if the next start fails, or if the container is removed before it.

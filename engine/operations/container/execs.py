@@ -49,6 +49,10 @@ class ExecClient(Protocol):
         """Show the client the end of the output."""
         ...
 
+    def abandon(self) -> None:
+        """Leave the end of the connection to the copier."""
+        ...
+
 
 class ExecOperations:
     """Creates, starts and inspects execs. Methods raise Rejected and DriverError."""
@@ -184,18 +188,21 @@ class ExecOperations:
         self, state: ExecState, is_raw: bool, client: ExecClient, cause: Cause, task_status: trio.TaskStatus[None]
     ) -> None:
         end = await self._consoles.attach_exec(state, client.fd, client.early_input, task_status.started, is_raw=is_raw)
+        if not end.is_orderly:
+            client.abandon()
         if end.reason == "detached":
             await self._wait_for_start(state.exec_id)  # so that `/events` shows the start first
             await note(self._store, state.container_id, cause, "exec_detach", execID=state.exec_id)
         labels = self._store.container(state.container_id).config.labels or {}
-        if end.reason == "gone" and labels.get(ON_EXEC_DISCONNECT_LABEL) == "kill":
+        if end.reason in ("gone", "cut") and labels.get(ON_EXEC_DISCONNECT_LABEL) == "kill":
             await self._wait_for_start(state.exec_id)
             with suppress(Rejected):  # It has ended by itself.
                 await self._store.log.execute(KillExec(exec_id=state.exec_id), cause=cause)
-        if end.reason == "eof":
+        if end.reason in ("eof", "lost"):  # An exec is lost with its supervisor, and gets an exit code for that.
             self._ending.add(state.exec_id)
             try:
-                client.finish()
+                if end.is_orderly:
+                    client.finish()
                 await self._wait_for_exit(state.exec_id)
             finally:
                 self._ending.discard(state.exec_id)

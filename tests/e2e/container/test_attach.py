@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import signal
 import socket
 from collections.abc import Iterator
 
 import pytest
 import websocket as websocket_client
 
+from engine.drivers.linux.supervisor.copier.copier import PARKED_MAX
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.hijacked import hijacked
 from tests.support.engine import Engine
@@ -180,3 +183,57 @@ def test_a_refused_attach_reports_the_reason(engine: Engine) -> None:
 
     engine.wait_for(is_refused)
     assert engine.request("POST", "/containers/nobody/attach?stream=1")[0] == 404
+
+
+def leave_input(engine: Engine, container: str, data: bytes) -> None:
+    """Attach, send and close. Returns when the copier has the client, because it handles requests in order."""
+    with hijacked(engine, f"/containers/{container}/attach?{ALL}") as client:
+        client.send(data)
+    engine.post(f"/exec/{engine.create_exec('other', 'true')}/start", {"Detach": True})
+
+
+def sockets_of(pid: int) -> int:
+    count = 0
+    for fd in os.scandir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            count += os.readlink(fd).startswith("socket:")
+    return count
+
+
+@pytest.mark.slow
+def test_input_that_clients_leave_before_the_start_arrives_in_order_up_to_a_limit(engine: Engine) -> None:
+    engine.cli("run", "-d", "--name=other", "busybox", "sleep", "1000")
+    engine.cli("run", "-d", "-i", "--name=one", "busybox", "cat")
+    engine.cli("kill", "one")
+    for number in range(PARKED_MAX + 1):
+        leave_input(engine, "one", b"%d\n" % number)
+    log = engine.exec_root / "supervisor.log"
+    engine.wait_for(lambda: "the input of a disconnected client is dropped" in log.read_text())
+    engine.cli("start", "one")
+    engine.wait_for(lambda: engine.out("logs", "one").split() == list(map(str, range(PARKED_MAX))))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["removal", "restart"])
+def test_input_for_a_container_that_never_starts_is_released(engine: Engine, cause: str) -> None:
+    engine.cli("run", "-d", "--name=other", "busybox", "sleep", "1000")
+    engine.cli("create", "-i", "--name=one", "busybox", "cat")
+    copier = engine.supervisor_and_copier()[1]
+    engine.wait_for(lambda: sockets_of(copier) == 1)  # that to the supervisor
+    leave_input(engine, "one", b"input")
+    engine.cli("exec", "other", "true")
+    assert sockets_of(copier) == 2
+    engine.restart() if cause == "restart" else engine.cli("rm", "one")
+    engine.wait_for(lambda: sockets_of(copier) == 1)
+
+
+@pytest.mark.slow
+def test_a_websocket_ends_with_an_error_if_the_copier_dies(engine: Engine) -> None:
+    engine.cli("run", "-d", "-i", "--name=one", "busybox", "cat")
+    with websocket(engine, f"/containers/one/attach/ws?{ALL}") as client:
+        client.send_binary(b"ready")
+        assert client.recv() == b"ready"
+        os.kill(engine.supervisor_and_copier()[1], signal.SIGKILL)
+        while (message := client.recv_data())[0] != websocket_client.ABNF.OPCODE_CLOSE:
+            pass
+        assert int.from_bytes(message[1][:2]) == websocket_client.STATUS_UNEXPECTED_CONDITION

@@ -18,11 +18,12 @@ from quart import Response
 
 from engine.api.http import connection
 from engine.api.http.app import EngineApp
-from engine.api.http.hijack import HIJACKED, hijack
+from engine.api.http.hijack import HIJACKED, attachment, hijack
 from engine.api.http.request import current_request, request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
 from engine.drivers.linux.diagnostics.facts import LinuxHost
+from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S, PATIENCE
 from tests.support.parts.routes import Bodies, Endless, errors_routes, hijack_routes, read_all
 from tests.support.servers.registry import tool
@@ -171,7 +172,7 @@ async def test_a_connection_serves_many_requests() -> None:
 
 
 @pytest.mark.parametrize(
-    "noise", [b"\x00\xff\n\n", b"GET / HTTP/1.1\r\n\r\n", b"GET /\xe9 HTTP/1.1\r\nHost: d\r\n\r\n"]
+    "noise", [b"\x00\xff\n\n", b"GET / HTTP/1.1\r\n\r\n", b"GET /\x7f HTTP/1.1\r\nHost: d\r\n\r\n"]
 )
 async def test_garbage_ends_only_its_own_connection(noise: bytes) -> None:
     def talk(path: str) -> bytes:
@@ -350,6 +351,24 @@ async def test_a_hijacked_socket_belongs_to_whoever_got_its_descriptor(upgrade: 
         assert b"Content-Type: application/vnd.docker.multiplexed-stream" in lines
         assert (b"Upgrade: tcp" in lines) == upgrade
         assert (await engine.ask("GET", "/_ping"))[0] == 200
+
+
+async def test_an_error_after_the_response_headers_reaches_an_attached_client() -> None:
+    """Otherwise `docker exec` would exit with 0 for a command that has not run."""
+
+    def register(app: EngineApp) -> None:
+        @app.route("/failing", methods=["POST"])
+        async def failing() -> Response:
+            async with attachment(current_request(), multiplexed=True):
+                raise DriverError("log", "the disk is full")
+
+    def talk(path: str) -> bytes:
+        with connected(path) as sock:
+            sock.sendall(b"POST /failing HTTP/1.1\r\nHost: d\r\nUpgrade: tcp\r\nConnection: Upgrade\r\n\r\n")
+            return read_all(sock).partition(b"\r\n\r\n")[2]
+
+    async with served(register) as engine:
+        assert await in_thread(lambda: talk(engine.path)) == b"\3\0\0\0\0\0\0\x10the disk is full"
 
 
 async def test_a_client_stays_attached_when_the_engine_lets_go_of_the_socket() -> None:

@@ -14,9 +14,9 @@ from quart import Blueprint, Response
 
 from engine.aggregates.container.state import ContainerState
 from engine.api.http.errors import status_and_message
-from engine.api.http.hijack import HIJACKED, hijack, stream_content_type
+from engine.api.http.hijack import HIJACKED, attachment, stream_content_type
 from engine.api.http.request import current_request, request
-from engine.api.http.websocket import bridge, websocket
+from engine.api.http.websocket import INTERNAL_ERROR, bridge, websocket
 from engine.api.params import Query, cause_of
 from engine.api.serializers.log_lines import LogRenderer
 from engine.drivers.interfaces.logs import LogQuery
@@ -55,7 +55,10 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
             content_type = stream_content_type(request.api_version, multiplexed=False)
             return Response(f"{message}\r\n".encode(errors="replace"), status, content_type=content_type)
         options = _options(query, state, keys, multiplexed=not state.config.tty)
-        async with trio.open_nursery() as nursery, hijack(current_request(), multiplexed=options.multiplexed) as client:
+        async with (
+            trio.open_nursery() as nursery,
+            attachment(current_request(), multiplexed=options.multiplexed) as client,
+        ):
             # Recorded before the client gets its response, and so before a start that it requests next. Does not wait
             # for the disk.
             nursery.start_soon(console.record_attach, state, cause)
@@ -63,7 +66,9 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
             if query.flag("logs"):
                 await send_backlog(state, options, client.send_all)
             if query.flag("stream"):
-                await console.attach(state, options, client.fd, cause, early_input)
+                end = await console.attach(state, options, client.fd, cause, early_input)
+                if not end.is_orderly:
+                    client.abandon()
         return HIJACKED
 
     @routes.get("/containers/<name>/attach/ws")
@@ -82,7 +87,9 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
                 if query.flag("logs"):
                     await send_backlog(state, options, client.send)
                 if query.flag("stream"):
-                    await console.attach(state, options, copier_end.fileno(), cause)
+                    end = await console.attach(state, options, copier_end.fileno(), cause)
+                    if not end.is_orderly:
+                        client.close_code = INTERNAL_ERROR
                 copier_end.close()  # now `bridge` sees the end of the output
         return HIJACKED
 

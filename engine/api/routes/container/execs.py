@@ -9,7 +9,7 @@ from quart import Blueprint, Response
 from engine.aggregates.container.exec import KEPT_NS, ExecSpec, ExecState, ExecStatus, StartExec
 from engine.aggregates.values.container import console
 from engine.aggregates.values.container.config import Value
-from engine.api.http.hijack import HIJACKED, Hijacked, hijack
+from engine.api.http.hijack import HIJACKED, Hijacked, attachment
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import current_request, request
 from engine.api.http.responses import empty, json_response
@@ -66,7 +66,7 @@ def blueprint(execs: ExecOperations, clock: Clock) -> Blueprint:
                 raise
             # Tilt and Watchtower attach, which starts the exec, and then start it. They ignore the second stream,
             # but fail on an error status.
-            async with hijack(current_request(), multiplexed=not body.tty) as client:
+            async with attachment(current_request(), multiplexed=not body.tty) as client:
                 await _send_error(client, error.message, multiplexed=not body.tty)
             return HIJACKED
 
@@ -80,7 +80,7 @@ def blueprint(execs: ExecOperations, clock: Clock) -> Blueprint:
             if body.detach:
                 await execs.start_detached(command, cause_of(request))
                 return empty(200)
-            async with hijack(current_request(), multiplexed=not body.tty) as client:
+            async with attachment(current_request(), multiplexed=not body.tty) as client:
                 send_error = partial(_send_error, client, multiplexed=not body.tty)
                 await execs.run_attached(state, command, client, send_error, cause_of(request))
             return HIJACKED

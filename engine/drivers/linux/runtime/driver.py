@@ -639,7 +639,7 @@ class LinuxRuntime:
             raise
         finally:
             self._attachments.pop(attachment_id, None)
-            end = self._stream_ends.pop(attachment_id, StreamEnd(reason="gone"))
+            end = self._stream_ends.pop(attachment_id, StreamEnd(reason="lost"))
         return end
 
     async def resize(self, container_id: str, height: int, width: int, *, exec_id: str = "") -> None:

@@ -12,6 +12,8 @@ import struct
 import termios
 import time
 
+from .states import WAITING
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from ..protocol.messages import AttachRequest
@@ -19,12 +21,32 @@ if TYPE_CHECKING:
 BACKLOG_MAX = 1 << 20
 HEADERS_TIMEOUT_S = 1.0
 """How long output waits for a client that does not read the headers of the response."""
+FRAME_BYTES_MAX = 32 << 10
+"""The most output in one frame, and in one call for several frames. A unix socket takes that much as a whole or not at
+all, so its stream ends between two frames whenever the copier dies, and an error frame can follow."""
+SYSTEM_ERROR = 3
+"""The stream number of a frame that Docker's clients return as an error."""
+
+
+def frame(stream: int, data: bytes) -> bytes:
+    return struct.pack(">BxxxI", stream, len(data)) + data
+
+
+def undelivered_bytes(fd: int) -> int:
+    """Return how much sent data the peer has not read (unix) or acknowledged (TCP); 0 if unknown."""
+    try:
+        return int(struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0])
+    except OSError:
+        return 0
 
 
 class Client:
     """A client that is attached to a process.
 
     Attributes:
+        key: The container and the exec.
+        state: See states.py.
+        stdin: It may still send input.
         backlog: The bytes of output that wait for it.
         disconnected: Its socket has failed.
     """
@@ -39,9 +61,11 @@ class Client:
         "backlog",
         "disconnected",
         "fileno",
+        "key",
         "multiplexed",
         "pending_input",
         "sock",
+        "state",
         "stderr",
         "stdin",
         "stdout",
@@ -49,6 +73,8 @@ class Client:
 
     def __init__(self, attachment_id: int, fd: int, request: AttachRequest) -> None:
         self.attachment_id = attachment_id
+        self.key = (request["container_id"], request["exec_id"])
+        self.state = WAITING
         self.sock = socket.socket(fileno=fd)
         self.sock.setblocking(False)
         self.fileno = fd
@@ -60,7 +86,7 @@ class Client:
         """Input from the client that the process has not read yet."""
         self.backlog = 0
         self.disconnected = False
-        self._unsent: list[bytes] = []
+        self._unsent: list[bytearray] = []
         self._listening = False
         self._headers_deadline = time.monotonic() + HEADERS_TIMEOUT_S
         self._detach_keys = request["detach_keys"]
@@ -73,57 +99,54 @@ class Client:
         docker-py reads output only from the socket, and loses what arrives together with the headers.
         """
         if not self._listening:
-            try:
-                unread = struct.unpack("i", fcntl.ioctl(self.fileno, termios.TIOCOUTQ, b"\0" * 4))[0]
-            except OSError:  # not a socket, so there were no headers
-                unread = 0
-            self._listening = not unread or time.monotonic() >= self._headers_deadline
+            self._listening = not undelivered_bytes(self.fileno) or time.monotonic() >= self._headers_deadline
         return self._listening
 
     def send_output(self, stream: int, data: bytes) -> None:
         """Send output (1 stdout, 2 stderr), or queue what cannot be sent now."""
-        if self.disconnected:
+        if not self.multiplexed:
+            self._send_or_queue(data)
             return
-        if self.multiplexed:
-            header = struct.pack(">BxxxI", stream, len(data))
-            if not self._unsent and self.listening:
-                self._send([header, data])
-                return
-            self._unsent.append(header)
-            self.backlog += len(header)
-        elif not self._unsent and self.listening:
-            self._send([data])
-            return
-        self._unsent.append(data)
-        self.backlog += len(data)
+        for start in range(0, len(data), FRAME_BYTES_MAX):
+            self._send_or_queue(frame(stream, data[start : start + FRAME_BYTES_MAX]))
 
-    def _send(self, pieces: list[bytes]) -> None:
+    def _send_or_queue(self, piece: bytes) -> None:
+        if not self._unsent and self.listening:
+            piece = piece[self._send(piece) :]
+        if not piece:
+            return
+        if self._unsent and len(self._unsent[-1]) + len(piece) <= FRAME_BYTES_MAX:
+            self._unsent[-1] += piece
+        else:
+            self._unsent.append(bytearray(piece))
+        self.backlog += len(piece)
+
+    def _send(self, piece: bytes | bytearray) -> int:
+        """Return how many bytes the socket has taken."""
         try:
-            sent = self.sock.sendmsg(pieces)
+            return self.sock.send(piece)
         except BlockingIOError:
-            sent = 0
+            return 0
         except OSError:
             self.disconnected = True
-            return
-        for piece in pieces:
-            if sent >= len(piece):
-                sent -= len(piece)
-                continue
-            self._unsent.append(piece[sent:] if sent else piece)
-            self.backlog += len(piece) - sent
-            sent = 0
+            return 0
 
     def flush(self) -> None:
         """Send waiting output, because the socket has space again."""
-        if not self.listening:
-            return
-        pieces, self._unsent, self.backlog = self._unsent, [], 0
-        if pieces and not self.disconnected:
-            # The kernel limits the number of pieces per call.
-            self._send(pieces[:512])
-            for piece in pieces[512:]:
-                self._unsent.append(piece)
-                self.backlog += len(piece)
+        while self._unsent and self.listening:
+            sent = self._send(self._unsent[0])
+            self.backlog -= sent
+            if sent < len(self._unsent[0]):
+                del self._unsent[0][:sent]
+                return
+            del self._unsent[0]
+
+    def stop_input(self) -> None:
+        """Accept no further input, so that reading ends after what has arrived."""
+        try:
+            self.sock.shutdown(socket.SHUT_RD)
+        except OSError:
+            self.disconnected = True
 
     def read(self) -> bytes | None:
         """Return input from the client; None at the end of its input. Raises BlockingIOError."""
@@ -159,6 +182,3 @@ class Client:
                 self._matched = 0
             forwarded.append(byte)
         return bytes(forwarded), False
-
-    def close(self) -> None:
-        self.sock.close()

@@ -10,6 +10,8 @@ block others. Without a supervisor, the copier continues until the last stream e
 Back-pressure: if more than 1 MiB waits for a client, its process is not read until half of it was sent. Nothing is
 dropped. A full log has the same effect (logs/). The supervisor has duplicates of all descriptors, so that a new copier
 can continue after a crash. Therefore the copier must report when it closes a stdin (`stdin_closed`).
+
+states.py has the life cycle of an attachment, and only `_advance` changes its state.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ from .. import kernel
 from ..logs.writers import feed_bytes_max, open_writer
 from ..loop import Loop, print_exception
 from ..protocol import wire
+from . import states
 from .clients import BACKLOG_MAX, Client
+from .closing import Closing
 from .pipes import READ_SIZE, Pipes, relay_in_thread
 
 TYPE_CHECKING = False
@@ -47,6 +51,8 @@ LATE_BYTES_MAX = 4 << 20
 """How much is read after that: more than two pipes hold. A child that never stops writing must not prevent the end."""
 LEFT_INPUT_BYTES_MAX = 1 << 20
 """While disconnected clients have left this much unread input, that of further ones is dropped."""
+PARKED_MAX = 64
+"""How many disconnected clients can wait with their input for one process to start. Each keeps its socket open."""
 STACK_BYTES = 512 << 10
 """The stack size of each thread. Stacks count towards the limit on the heap."""
 IDLE_S = 2.0
@@ -133,9 +139,9 @@ class Copier:
         self._streams: dict[tuple[str, str, int], Stream] = {}
         """By container, exec and run. An ended run stays until its log server and its clients have its output."""
         self._early_clients: dict[tuple[str, str], list[Client]] = {}
-        self._clients: dict[int, tuple[Client, tuple[str, str]]] = {}
-        self._finished_clients: dict[int, Client] = {}
-        """Clients whose stream has ended. Their connection is closed when the supervisor sends `disconnect`."""
+        """The clients that wait for a process, by container and exec."""
+        self._clients: dict[int, Client] = {}
+        self._closings: set[Closing] = set()
         self._hung_terminals: dict[int, tuple[Stream, float]] = {}
         self._log_requests: dict[tuple[str, str, int, str], Done] = {}
         """The callbacks of pending log requests, by container, exec, run and action."""
@@ -145,7 +151,7 @@ class Copier:
             "abort": self._on_abort,
             "attach": self._on_attach,
             "cancel": self._on_cancel,
-            "disconnect": self._on_disconnect,
+            "close": self._on_close,
             "exited": self._on_exited,
             "hold": self._on_hold,
             "log_reply": self._on_log_reply,
@@ -161,7 +167,7 @@ class Copier:
         self._pipes.run()
 
     def _run_loop(self) -> NoReturn:
-        while self._supervised or self._streams:
+        while self._supervised or self._streams or self._closings:
             self._loop.run_once(self._next_timeout())
             self._handle_deadlines()
             if not self._streams:
@@ -170,7 +176,7 @@ class Copier:
 
     def _offer_to_exit(self) -> None:
         """Report idleness, unless something is still in progress, such as the compression of a log."""
-        is_busy = self._streams or self._clients or self._finished_clients or self._log_requests
+        is_busy = self._streams or self._clients or self._closings or self._log_requests
         if not is_busy and self._loop.handler_count == 1:
             self._send(("idle", self._received))
 
@@ -208,8 +214,6 @@ class Copier:
         if message is None:
             self._supervised = False
             self._loop.unwatch(self._control.fileno())
-            for attachment_id in list(self._finished_clients):
-                self._on_disconnect([], attachment_id)
             for request in list(self._log_requests):
                 self._on_log_reply([], *request, NO_SUPERVISOR)
             for stream in list(self._streams.values()):
@@ -246,12 +250,10 @@ class Copier:
             # same plan.
             sys.stderr.write(f"cannot open the log of {container_id}: {error!r}\n")
         self._streams[container_id, exec_id, run] = stream
-        stream.clients = self._early_clients.pop(stream.key, [])
         for fd in stream.outputs:
             self._watch_output(stream, fd)
-        for client in stream.clients:
-            self._queue_input(stream, client, b"")
-            self._watch_client(stream, client)
+        for client in self._early_clients.pop(stream.key, ()):
+            self._advance(stream, client, states.START)
 
     def _request_for_log(self, stream: Stream, action: str, done: Done) -> None:
         request = (*stream.key, stream.run, action)
@@ -267,20 +269,15 @@ class Copier:
             done(error, fds)
 
     def _on_attach(self, fds: list[int], attachment_id: int, request: AttachRequest) -> None:
-        client = Client(attachment_id, fds[0], request)
-        key = (request["container_id"], request["exec_id"])
-        self._clients[attachment_id] = (client, key)
-        stream = self._stream_to_attach(key, request["run"])
+        client = self._clients[attachment_id] = Client(attachment_id, fds[0], request)
+        stream = self._stream_to_attach(client.key, request["run"])
         if stream is not None and not stream.finished:
-            stream.clients.append(client)
-            self._queue_input(stream, client, b"")
-            self._watch_client(stream, client)
-        elif request["run"]:
-            self._detach(None, client, "eof")  # it requested a run that has ended meanwhile, not the next one
+            self._advance(stream, client, states.START)
+        elif request["run"]:  # It requested a run that has ended meanwhile, not the next one.
+            self._advance(None, client, states.EXIT)
         else:
-            self._early_clients.setdefault(key, []).append(client)
-            # Input stays in the socket until there is a process. Only a disconnect is handled.
-            self._loop.watch(client.fileno, lambda events: self._detach(None, client, "gone"), 0)
+            self._early_clients.setdefault(client.key, []).append(client)
+            self._loop.watch(client.fileno, lambda events: self._on_early_hang_up(client), 0)
 
     def _stream_to_attach(self, key: tuple[str, str], run: int) -> Stream | None:
         """Return the stream of a run, or for 0 that of the running process."""
@@ -307,7 +304,7 @@ class Copier:
     def _on_abort(self, fds: list[int], container_id: str, exec_id: str) -> None:
         # The start failed or was never requested: disconnect the clients that waited for output.
         for client in self._early_clients.pop((container_id, exec_id), []):
-            self._detach(None, client, "aborted")
+            self._advance(None, client, states.START_FAILED)
 
     def _on_hold(self, fds: list[int]) -> None:
         self._held_fds += fds
@@ -317,16 +314,17 @@ class Copier:
         while self._held_fds:
             self._loop.call_later(0, object(), partial(self._pipes.close, self._held_fds.pop()))
 
-    def _on_disconnect(self, fds: list[int], attachment_id: int) -> None:
-        client = self._finished_clients.pop(attachment_id, None)
-        if client is not None:
-            client.close()
+    def _on_close(self, fds: list[int], last_message: bytes) -> None:
+        self._close(socket.socket(fileno=fds[0]), last_message)
+
+    def _close(self, sock: socket.socket, last_message: bytes = b"") -> None:
+        self._closings.add(Closing(self._loop, sock, last_message, self._closings.discard))
 
     def _on_cancel(self, fds: list[int], attachment_id: int) -> None:
-        client, _ = self._clients.get(attachment_id, (None, ("", "")))
+        client = self._clients.get(attachment_id)
         if client is not None:
             owner = next((stream for stream in self._streams.values() if client in stream.clients), None)
-            self._detach(owner, client, "gone")
+            self._advance(owner, client, states.CANCEL)
 
     # ---- output
 
@@ -376,10 +374,10 @@ class Copier:
 
     def _after_send(self, stream: Stream, client: Client) -> None:
         if client.disconnected:
-            self._detach(stream, client, "gone")
+            self._on_hang_up(stream, client)
             return
         if client.backlog:
-            self._set_client_events(stream, client)
+            self._await_client(stream, client)
         if client.backlog > BACKLOG_MAX:
             self._pause(stream)
 
@@ -444,14 +442,8 @@ class Copier:
         stream.finished = True
         self._close_stdin(stream)
         for client in stream.clients[:]:
-            self._end_client(stream, client)
+            self._advance(stream, client, states.EXIT)
         self._retire(stream)
-
-    def _end_client(self, stream: Stream, client: Client) -> None:
-        # Closed, not shut down. If the engine holds the socket too, it ends the connection when the exit is in the log,
-        # so that a client that then asks for the exit code finds it.
-        if not client.backlog:
-            self._detach(stream, client, "eof")
 
     def _hurry_log(self, stream: Stream) -> None:
         # An unreachable log server must not delay the last output, and the report of the exit, without limit.
@@ -472,58 +464,115 @@ class Copier:
                 del self._streams[*stream.key, stream.run]
             self._send(("drained", stream.key[0], stream.key[1], stream.run))
 
-    # ---- clients and input
+    # ---- the life cycle of attachments
 
-    def _watch_client(self, stream: Stream, client: Client) -> None:
+    def _advance(self, stream: Stream | None, client: Client, event: str) -> None:
+        """Apply an event to an attachment, and enter its new state. `stream` is None if it has no process."""
+        previous = client.state
+        if event not in states.TRANSITIONS[previous]:
+            return
+        client.state = states.TRANSITIONS[previous][event]
+        if client.state == states.PARKED:
+            self._loop.unwatch(client.fileno)
+            self._send(("parked", client.attachment_id))
+        elif client.state == states.ATTACHED:
+            assert stream is not None
+            self._join(stream, client)
+            if previous == states.PARKED:  # At once, so that the input of several clients stays in order.
+                self._on_hang_up(stream, client)
+        elif client.state == states.FLUSHING:
+            assert stream is not None
+            self._await_client(stream, client)
+        else:
+            self._end(stream, client)
+
+    def _join(self, stream: Stream, client: Client) -> None:
+        stream.clients.append(client)
+        self._queue_input(stream, client, b"")
         self._loop.unwatch(client.fileno)
         self._loop.watch(client.fileno, lambda events: self._on_client(stream, client, events), 0)
-        self._set_client_events(stream, client)
+        self._await_client(stream, client)
 
-    def _set_client_events(self, stream: Stream, client: Client) -> None:
+    def _await_client(self, stream: Stream, client: Client) -> None:
+        """Watch a client's socket for what the attachment needs next. If that is nothing, it ends."""
+        if not client.backlog:
+            self._advance(stream, client, states.FLUSHED)
+        if client.state not in (states.ATTACHED, states.FLUSHING):
+            return
         events = select.EPOLLOUT if client.backlog and client.listening else 0
         if client.backlog and not events:
             self._loop.call_later(HEADERS_POLL_S, client, lambda: self._on_client(stream, client, select.EPOLLOUT))
-        if client.stdin and not client.pending_input and not stream.finished:
+        if client.stdin and not client.pending_input:
             events |= select.EPOLLIN
         self._loop.set_events(client.fileno, events)
 
     def _on_client(self, stream: Stream, client: Client, events: int) -> None:
         if events & select.EPOLLOUT:
             client.flush()
-            if client.disconnected:
-                self._detach(stream, client, "gone")
-                return
             self._resume(stream)
-            if stream.finished:
-                self._end_client(stream, client)
-                if client.disconnected or client.attachment_id not in self._clients:
-                    return
-        hung_up = bool(events & (select.EPOLLHUP | select.EPOLLERR))
-        if client.stdin and not stream.finished and (hung_up or events & select.EPOLLIN):
-            self._on_input(stream, client, until_eof=hung_up)
-        if hung_up and client.attachment_id in self._clients:
-            self._detach(stream, client, "gone")
-        elif client.attachment_id in self._clients:
-            self._set_client_events(stream, client)
+        if client.disconnected or events & (select.EPOLLHUP | select.EPOLLERR):
+            self._on_hang_up(stream, client)
+        elif client.stdin and events & select.EPOLLIN:
+            self._read_input(stream, client)
+        self._await_client(stream, client)
 
-    def _on_input(self, stream: Stream, client: Client, *, until_eof: bool) -> None:
-        while True:
-            try:
-                data = client.read()
-            except BlockingIOError:
-                return
-            if data is None:
-                self._on_input_end(stream, client)
-                return
-            detached = False
-            if stream.tty:
-                data, detached = client.filter_keys(data)
-            self._queue_input(stream, client, data)
-            if detached:
-                self._detach(stream, client, "detached")
-                return
-            if not until_eof:
-                return
+    def _on_early_hang_up(self, client: Client) -> None:
+        parked = sum(other.state == states.PARKED for other in self._early_clients[client.key])
+        if client.stdin and parked >= PARKED_MAX:
+            sys.stderr.write(f"{client.key[0]} has not started: the input of a disconnected client is dropped\n")
+        self._advance(None, client, states.HANG_UP if client.stdin and parked < PARKED_MAX else states.CANCEL)
+
+    def _on_hang_up(self, stream: Stream, client: Client) -> None:
+        """Take the input that a client has left in its socket, and end its attachment."""
+        client.stop_input()
+        while client.state == states.ATTACHED and client.stdin and self._read_input(stream, client):
+            pass
+        self._advance(stream, client, states.HANG_UP)
+
+    def _end(self, stream: Stream | None, client: Client) -> None:
+        """Report the end of an attachment. The supervisor has its socket too, and decides who ends the connection."""
+        del self._clients[client.attachment_id]
+        self._loop.unwatch(client.fileno)
+        self._loop.cancel(client)
+        if stream is not None:
+            self._leave(stream, client)
+        elif waiting := [other for other in self._early_clients.pop(client.key, ()) if other is not client]:
+            self._early_clients[client.key] = waiting
+        self._send(("end", client.attachment_id, client.state, stream.run if stream is not None else 0))
+        if self._supervised:
+            client.sock.close()
+        else:
+            self._close(client.sock)
+        if stream is not None:
+            self._retire(stream)
+
+    def _leave(self, stream: Stream, client: Client) -> None:
+        if client.pending_input and stream.stdin >= 0:
+            self._keep_input(stream, client)
+        stream.clients.remove(client)
+        if client.stdin and stream.stdin_once and not stream.tty:
+            stream.stdin_closing = True
+            self._flush_input(stream)
+        self._resume(stream)
+
+    # ---- input
+
+    def _read_input(self, stream: Stream, client: Client) -> bool:
+        """Read from a client once, and return whether there was input."""
+        try:
+            data = client.read()
+        except BlockingIOError:
+            return False
+        if data is None:
+            self._on_input_end(stream, client)
+            return False
+        is_detaching = False
+        if stream.tty:
+            data, is_detaching = client.filter_keys(data)
+        self._queue_input(stream, client, data)
+        if is_detaching:
+            self._advance(stream, client, states.DETACH_KEYS)
+        return True
 
     def _on_input_end(self, stream: Stream, client: Client) -> None:
         """Close the process's stdin if it was opened for one client, and otherwise end the attachment, as moby does."""
@@ -532,7 +581,7 @@ class Copier:
             stream.stdin_closing = True
             self._flush_input(stream)
         else:
-            self._detach(stream, client, "gone")
+            self._advance(stream, client, states.INPUT_END)
 
     def _queue_input(self, stream: Stream, client: Client, data: bytes) -> None:
         client.pending_input += data
@@ -568,8 +617,8 @@ class Copier:
 
     def _on_stdin_writable(self, stream: Stream) -> None:
         self._flush_input(stream)
-        for client in stream.clients:
-            self._set_client_events(stream, client)
+        for client in stream.clients[:]:
+            self._await_client(stream, client)
 
     def _close_stdin(self, stream: Stream) -> None:
         if stream.stdin >= 0:
@@ -581,31 +630,6 @@ class Copier:
             for client in stream.clients:
                 client.pending_input.clear()
             self._send(("stdin_closed", stream.key[0], stream.key[1], stream.run))
-
-    def _detach(self, stream: Stream | None, client: Client, reason: str) -> None:
-        if client.attachment_id not in self._clients:
-            return
-        _, key = self._clients.pop(client.attachment_id)
-        self._loop.unwatch(client.fileno)
-        self._loop.cancel(client)
-        had_stdin = client.stdin
-        if stream is not None:
-            if client.pending_input and stream.stdin >= 0:
-                self._keep_input(stream, client)
-            stream.clients.remove(client)
-            if had_stdin and stream.stdin_once and not stream.tty and reason != "detached":
-                stream.stdin_closing = True
-                self._flush_input(stream)
-            self._resume(stream)
-        elif waiting := [other for other in self._early_clients.pop(key, ()) if other is not client]:
-            self._early_clients[key] = waiting
-        if reason == "eof" and self._supervised:
-            self._finished_clients[client.attachment_id] = client
-        else:
-            client.close()
-        self._send(("end", client.attachment_id, reason, stream.run if stream is not None else 0))
-        if stream is not None:
-            self._retire(stream)
 
     def _keep_input(self, stream: Stream, client: Client) -> None:
         """Keep the unread input of a disconnected client until the process reads again."""

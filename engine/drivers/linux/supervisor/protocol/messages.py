@@ -188,7 +188,8 @@ ToCopier = (
     | tuple[Literal["exited"], str, str, int]  # container id, exec id, run
     | tuple[Literal["abort"], str, str]  # container id, exec id
     | tuple[Literal["attach"], int, AttachRequest]  # attachment id
-    | tuple[Literal["cancel", "disconnect"], int]  # attachment id
+    | tuple[Literal["cancel"], int]  # attachment id
+    | tuple[Literal["close"], bytes]  # the last message for the client whose socket is passed
     | tuple[Literal["hold", "release"]]
     | tuple[Literal["log_reply"], str, str, int, str, str]  # container id, exec id, run, action, error
 )
@@ -197,6 +198,7 @@ ToCopier = (
 FromCopier = (
     tuple[Literal["drained", "stdin_closed"], str, str, int]  # container id, exec id, run
     | tuple[Literal["output_dropped"], str]  # container id
+    | tuple[Literal["parked"], int]  # attachment id
     | tuple[Literal["end"], int, str, int]  # attachment id, reason, run
     | tuple[Literal["log_request"], str, str, int, str]  # container id, exec id, run, action (logs/privileged.py)
     | tuple[Literal["idle"], int]  # the number of messages received

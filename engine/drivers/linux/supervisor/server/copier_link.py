@@ -13,13 +13,14 @@ import gc
 import os
 import signal
 import socket
+import struct
 import sys
 import time
 
 from .. import kernel
 from ..confinement import root
 from ..confinement.privileges import confine
-from ..copier import copier
+from ..copier import clients, copier, states
 from ..logs import privileged
 from ..loop import WRITE, Loop
 from ..protocol import wire
@@ -39,6 +40,28 @@ RETRY_S = 0.5
 MESSAGE_BYTES_MAX = 1024
 EXIT_LOG_TIMEOUT_S = 5.0
 """After the end of its stream, a client that outlived its engine waits at most this long until the log has the exit."""
+CUT_MESSAGE = b"the stream is incomplete, because the process that copies it has died"
+
+
+class Attachment:
+    """A client that the copier serves.
+
+    Attributes:
+        connection: The engine that has requested it, and that holds its socket too.
+        key: The container and the exec.
+        fd: A duplicate of its socket, so that the death of the copier does not look like the end of the stream.
+        is_parked: The client has disconnected, and its input waits for the start.
+    """
+
+    __slots__ = ("connection", "fd", "is_parked", "key", "multiplexed", "stdin")
+
+    def __init__(self, connection: Connection, fd: int, request: AttachRequest) -> None:
+        self.connection = connection
+        self.fd = fd
+        self.key = (request["container_id"], request["exec_id"])
+        self.multiplexed = request["multiplexed"]
+        self.stdin = request["stdin"]
+        self.is_parked = False
 
 
 class CopierLink:
@@ -73,9 +96,9 @@ class CopierLink:
         """The number of messages that this copier got."""
         self._sock: socket.socket | None = None
         self._outbox: list[tuple[ToCopier, tuple[int, ...]]] = []
-        self._attachments: dict[int, tuple[Connection, str, str]] = {}
-        """The engine that requested the attachment, the container and the exec."""
+        self._attachments: dict[int, Attachment] = {}
         self._awaiting_log: dict[tuple[str, str, int], list[int]] = {}
+        """The sockets of clients whose stream has ended, by the exit that is not in the log yet."""
         self._undrained: dict[tuple[str, str, int], Process] = {}
         self._unopened: set[tuple[str, str, int]] = set()
         """The undrained processes whose streams wait for descriptors."""
@@ -89,6 +112,7 @@ class CopierLink:
             "idle": self._on_idle,
             "log_request": self._on_log_request,
             "output_dropped": self._on_output_dropped,
+            "parked": self._on_parked,
             "stdin_closed": self._on_stdin_closed,
         }
         """The handlers, by the verbs of `FromCopier`."""
@@ -122,17 +146,37 @@ class CopierLink:
     def replace(self) -> None:
         """Start another copier with the same descriptors, after this one has died (possibly by the OOM killer).
 
-        Data that the old one had read and not written is lost, and its clients are disconnected.
+        Data that the old one had read and not written is lost, so the streams of its clients end with an error.
         """
         self._disconnect()
         for _, fds in self._outbox:
             for fd in fds:
                 os.close(fd)
         self._outbox.clear()
-        for attachment_id in list(self._attachments):
-            self._on_end(attachment_id, "gone", 0)
+        attachments, self._attachments = self._attachments, {}
+        for attachment_id, attachment in attachments.items():
+            self._cut(attachment)
+            self._engines.notify(attachment.connection, ("stream_end", attachment_id, "cut", 0))
+        without_input = {attachment.key for attachment in attachments.values() if attachment.stdin}
         for process in list(self._undrained.values()):
+            if process.key in without_input and process.stdio["stdin_once"] and not process.stdio["tty"]:
+                self.close_pipes(process.take_stdin())  # as after any other end of its client
             self._open_again(process)
+
+    def _cut(self, attachment: Attachment) -> None:
+        """End a connection so that its client fails.
+
+        A TCP connection may be in the middle of a frame, and is reset. A unix socket cannot be reset, but is between
+        two frames (copier/clients.py). A terminal has no frames, so it can only show the message.
+        """
+        sock = socket.socket(fileno=attachment.fd)
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            sock.close()
+        elif attachment.multiplexed:
+            self._send(("close", clients.frame(clients.SYSTEM_ERROR, CUT_MESSAGE)), (sock.detach(),))
+        else:
+            self._send(("close", b"\r\n" + CUT_MESSAGE + b"\r\n"), (sock.detach(),))
 
     @property
     def is_needed(self) -> bool:
@@ -186,13 +230,25 @@ class CopierLink:
         """Return the attachment's id. Its end is sent as `stream_end` to the engine that requested it."""
         attachment_id = self._next_attachment_id
         self._next_attachment_id += 1
-        self._attachments[attachment_id] = connection, request["container_id"], request["exec_id"]
-        self._send(("attach", attachment_id, request), (os.dup(client_fd),))
+        own_fd = os.dup(client_fd)
+        try:
+            copier_fd = os.dup(client_fd)
+        except OSError:
+            os.close(own_fd)
+            raise
+        self._attachments[attachment_id] = Attachment(connection, own_fd, request)
+        self._send(("attach", attachment_id, request), (copier_fd,))
         return attachment_id
 
     def cancel(self, attachment_id: int) -> None:
         if attachment_id in self._attachments:
             self._send(("cancel", attachment_id))
+
+    def cancel_orphans(self) -> None:
+        """Cancel the parked attachments of engines that are gone. Nothing else would if the process never starts."""
+        for attachment_id, attachment in self._attachments.items():
+            if attachment.is_parked and attachment.connection.closed:
+                self.cancel(attachment_id)
 
     def when_drained(self, key: tuple[str, str, int], call: Call) -> None:
         self._drain_waits.append((key, call))
@@ -274,25 +330,28 @@ class CopierLink:
             gc.collect()
             kernel.return_memory()
 
+    def _on_parked(self, attachment_id: int) -> None:
+        self._attachments[attachment_id].is_parked = True
+        self.cancel_orphans()
+
     def _on_end(self, attachment_id: int, reason: str, run: int) -> None:
-        connection, container_id, exec_id = self._attachments.pop(attachment_id, (None, "", ""))
-        key = (container_id, exec_id, run)
-        if connection is not None:
-            self._engines.notify(connection, ("stream_end", attachment_id, reason, run))
-        if reason != "eof":
-            return
-        if connection is None or not connection.closed or not self._engines or not self._is_exit_pending(key):
-            self._send(("disconnect", attachment_id))
-            return
-        # The engine that also held this client's connection has stopped. The next engine writes the exit to the log,
-        # and the client must not see the end of its stream before that.
-        self._awaiting_log.setdefault(key, []).append(attachment_id)
-        self._loop.call_later(EXIT_LOG_TIMEOUT_S, ("exit logged", key), lambda: self.on_exit_logged(key))
+        """Leave the end of a client's connection to its engine, or to the copier if that engine is gone."""
+        attachment = self._attachments.pop(attachment_id)
+        key = (*attachment.key, run)
+        self._engines.notify(attachment.connection, ("stream_end", attachment_id, reason, run))
+        if not attachment.connection.closed:
+            os.close(attachment.fd)
+        elif reason == states.EOF and self._engines and self._is_exit_pending(key):
+            # The next engine writes the exit to the log, and the client must not see the end of its stream before that.
+            self._awaiting_log.setdefault(key, []).append(attachment.fd)
+            self._loop.call_later(EXIT_LOG_TIMEOUT_S, ("exit logged", key), lambda: self.on_exit_logged(key))
+        else:
+            self._send(("close", b""), (attachment.fd,))
 
     def on_exit_logged(self, key: tuple[str, str, int]) -> None:
         """Disconnect the clients that waited until this exit was in the log."""
-        for attachment_id in self._awaiting_log.pop(key, ()):
-            self._send(("disconnect", attachment_id))
+        for fd in self._awaiting_log.pop(key, ()):
+            self._send(("close", b""), (fd,))
 
     def _on_output_dropped(self, container_id: str) -> None:
         self._engines.broadcast(("output_dropped", container_id))

@@ -50,9 +50,15 @@ class Call:
 
 
 class EngineConnections:
-    """Accepts engines, and passes each request to the handler of its verb. True while an engine is connected."""
+    """Accepts engines, and passes each request to the handler of its verb. True while an engine is connected.
 
-    def __init__(self, loop: Loop, listener: socket.socket, handlers: Mapping[str, Handler]) -> None:
+    `on_drop` is called after an engine's connection has ended.
+    """
+
+    def __init__(
+        self, loop: Loop, listener: socket.socket, handlers: Mapping[str, Handler], on_drop: Callable[[], None]
+    ) -> None:
+        self._on_drop = on_drop
         self._loop = loop
         self._listener = listener
         self._handlers = handlers
@@ -146,3 +152,4 @@ class EngineConnections:
             self._loop.unwatch(connection.sock.fileno())
             connection.sock.close()
             self._connections.remove(connection)
+            self._on_drop()

@@ -55,7 +55,7 @@ class Supervisor:
         self._journal = Journal(data_root + "/supervisor/exits")
         self._groups = ContainerCgroups(exec_root + "/groups")
         self._loop = Loop()
-        self._engines = EngineConnections(self._loop, listener, self._request_handlers())
+        self._engines = EngineConnections(self._loop, listener, self._request_handlers(), self._on_engine_dropped)
         self._copier = CopierLink(
             self._loop,
             self._engines,
@@ -142,6 +142,9 @@ class Supervisor:
             self._idle_since = time.monotonic()
             return False
         return time.monotonic() - self._idle_since >= IDLE_S
+
+    def _on_engine_dropped(self) -> None:
+        self._copier.cancel_orphans()
 
     def _clean(self, bundle: Bundle) -> None:
         self._external.clean(bundle)

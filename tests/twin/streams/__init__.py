@@ -1,0 +1,1 @@
+"""The ends of streams, and bytes that are not UTF-8, beside dockerd."""
