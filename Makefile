@@ -12,7 +12,7 @@ BIN := $(VENV)/bin
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
 PACKAGES := python3-venv busybox-static curl netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
-TEST_PACKAGES := bindfs dropbear-bin openssh-client strace xfsprogs xz-utils
+TEST_PACKAGES := bindfs dropbear-bin locales openssh-client strace xfsprogs xz-utils
 # Without bytecode, every worker and every helper process would compile the tests again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile $(PYTEST_FLAGS)
 # More workers than the two processors that the times below assume, because tests with real engines often wait.

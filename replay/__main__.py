@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 
+from engine.lib.interpreter import ensure_utf8
 from replay.cli.main import main as _main
 
 YOUNG_OBJECTS = 100_000
@@ -12,6 +13,7 @@ YOUNG_OBJECTS = 100_000
 
 def main() -> int:
     """Execute one command. Return the exit code."""
+    ensure_utf8()
     # A command creates many values and hardly any reference cycle. With the default setting, a third of the time of a
     # fold would be spent on collecting garbage.
     gc.set_threshold(YOUNG_OBJECTS)

@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, settings
 from tests.deadlines import DEADLINE_S
 from tests.sampling import IS_LONG_RUN, SEED
 from tests.support import shared_mounts
+from tests.support.clients import locales
 from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixture
 from tests.support.engine import ROOT, Engine
 from tests.support.servers.registry import cli_version
@@ -45,6 +46,13 @@ def engines_leave_nothing_behind() -> Iterator[None]:
         time.sleep(0.05)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def programs_run_in_the_chosen_locale(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """With ISHMAEL_LOCALE, give that locale to every program that tests start. pytest itself keeps its encoding."""
+    if locales.CHOSEN:
+        os.environ.update(locales.compile_locale(locales.CHOSEN, tmp_path_factory.mktemp("locales")))
+
+
 def pytest_configure() -> None:
     """Separate the tests from the machine's mounts, and from the user's settings such as DOCKER_CONTEXT."""
     shared_mounts.enter_namespace()
@@ -69,7 +77,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    Engine.uses_forks = item.get_closest_marker("real_processes") is None
+    Engine.uses_forks = item.get_closest_marker("real_processes") is None and not locales.CHOSEN
 
 
 def pytest_collection_finish() -> None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from engine.cli.plugins.client import Client, CommandError
+from engine.lib.interpreter import ensure_utf8
 from engine.lib.printable import printable
 from engine.version import ENGINE_VERSION
 
@@ -71,6 +72,7 @@ class Command(NamedTuple):
 
 def run_plugin(plugin: Command) -> int:
     """Do what the docker CLI asks of a plugin, and return the exit code."""
+    ensure_utf8()
     global_options, words = _split_global_options(sys.argv[1:])
     first = words[0] if words else ""
     if first == METADATA:
@@ -94,6 +96,9 @@ def run_plugin(plugin: Command) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except (CommandError, OSError) as error:
         print("\n".join(map(printable, str(error).splitlines())), file=sys.stderr)
+        return FAILED
+    except UnicodeEncodeError as error:
+        print(f"an argument is not valid UTF-8: {printable(error.object)}", file=sys.stderr)
         return FAILED
     except KeyboardInterrupt:
         return INTERRUPTED

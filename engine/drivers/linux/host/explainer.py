@@ -10,13 +10,13 @@ import contextlib
 import os
 import resource
 import subprocess
-import sys
 from pathlib import Path
 
 import trio
 
 from engine.drivers.interfaces.host import Question
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.interpreter import python_command
 
 PARALLEL_MAX = 2
 TIMEOUT_S = 120
@@ -44,7 +44,7 @@ class ReplayExplainer:
         raise DriverError("why", f"no answer within {TIMEOUT_S} s: run `replay why` on the engine's host")
 
     async def _run(self, question: Question) -> bytes:
-        command = [sys.executable, "-m", "replay", f"--log={self._data_root}", "why", "--for-docker"]
+        command = python_command("-m", "replay", f"--log={self._data_root}", "why", "--for-docker")
         if question.with_events:
             command.append("--all")
         if question.as_json:
@@ -58,7 +58,7 @@ class ReplayExplainer:
                 stdout=answer,
                 stderr=errors,
                 cwd=Path(__file__).parents[4],
-                env={**os.environ, **time_zone, "PYTHONUTF8": "1"},
+                env={**os.environ, **time_zone},
             )
             try:
                 _limit(process.pid)
