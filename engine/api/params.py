@@ -102,6 +102,11 @@ class Query:
         return filters.parse(self.text("filters"))
 
 
+def file_path(request: EngineRequest) -> str:
+    """Return the parameter `path` with its exact bytes, because file names need not be UTF-8. Raises as `Query.of`."""
+    return request.exact_args["path"] if "path" in Query.of(request) else ""
+
+
 def cause_of(request: EngineRequest) -> Cause:
     """Return who made this request, for its events."""
     peer = cast("Peer | None", request.state.get("peer"))

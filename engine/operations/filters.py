@@ -14,6 +14,7 @@ import msgspec
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp, regexp_limits
 from engine.lib.gocompat.strconv import FALSE, TRUE
+from engine.lib.gocompat.unicode import without_lone_surrogates
 
 VALUES_MAX = 1024
 """The most filter values of one request. Each value is compared with each object, on the event loop."""
@@ -108,6 +109,7 @@ def parse(text: str) -> Filters:
     """Parse either form; "" means no filter. Raises Rejected(INVALID) `invalid filter`, also for too many values."""
     if not text:
         return NO_FILTERS
+    text = without_lone_surrogates(text)
     try:
         raw = msgspec.json.decode(text, type=dict[str, dict[str, bool | None] | list[str | None] | None] | None)
     except (msgspec.MsgspecError, RecursionError) as error:

@@ -75,7 +75,6 @@ def test_no_other_module_reads_private_names_of_libraries(modules: Modules) -> N
                     defined.add(node.attr)
                 used.add((path, node.attr))
     assert {(path, name) for path, name in used if name not in defined} == {
-        (HYPERCORN_ADAPTER, "_handle_events"),
         (QUART_ADAPTER, "_create_request_from_scope"),
         (SIGSTORE_ADAPTER, "_verify_set"),
     }
@@ -106,6 +105,8 @@ def test_hypercorn_still_has_the_internals_that_the_adapter_uses() -> None:
     assert parameters(TaskGroup.spawn_app) == "self app config scope send"
     assert "self._nursery.start_soon(" in inspect.getsource(TaskGroup.spawn)
     event_loop = inspect.getsource(H11Protocol._handle_events)
+    assert "await self._handle_events()" in inspect.getsource(H11Protocol.handle)
+    assert "self.connection.next_event()" in event_loop
     assert "await self._check_protocol(event)" in event_loop
     assert "await self._create_stream(event)" in event_loop
     assert "await self.can_read.clear()" in event_loop

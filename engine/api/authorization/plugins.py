@@ -77,7 +77,7 @@ async def describe_request(request: EngineRequest) -> PluginRequest:
     version = request.state["version"]
     prefix = f"/v{format_api_version(versions.parse(version))}" if version else ""
     path = quote(prefix + (request.path.rstrip("/") or "/"), safe="/:@")
-    query = urlencode(list(request.args.items(multi=True)))
+    query = urlencode(list(request.exact_args.items(multi=True)), errors="surrogateescape")
     has_json = is_json(request.headers.get("Content-Type", "")) and request.action != "system.login"
     return PluginRequest(
         request_method=request.method,

@@ -16,6 +16,7 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 from engine.api.http.responses import empty, json_response
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.gocompat.unicode import as_valid_utf8
 
 log = logging.getLogger(__name__)
 bugs = Bulkhead("a request")
@@ -72,7 +73,7 @@ async def render(error: Exception) -> Response:
         return empty(304)
     if is_bug(error):
         bugs.report(error)
-    return json_response({"message": message}, status)
+    return json_response({"message": as_valid_utf8(message)}, status)
 
 
 def encode_error_response(status: int, message: str) -> bytes:

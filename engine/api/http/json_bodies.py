@@ -18,6 +18,7 @@ from engine.api.http.request import EngineRequest
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.json_matching import fold
+from engine.lib.gocompat.unicode import without_lone_surrogates
 
 T = TypeVar("T")
 
@@ -72,8 +73,8 @@ async def decode_body(
 def decode_json(body: bytes, body_type: type[T], ignored_fields: list[str] | None = None) -> T:
     """Decode one document, and add its unknown fields to a list. Raises Rejected(INVALID) `invalid JSON: ...`."""
     try:
-        # Go replaces invalid UTF-8 by U+FFFD.
-        document = msgspec.json.decode(body.decode(errors="replace"))
+        # Go replaces invalid UTF-8 and lone surrogates by U+FFFD.
+        document = msgspec.json.decode(without_lone_surrogates(body.decode(errors="replace")))
     except RecursionError as error:
         raise Rejected(Reason.INVALID, TOO_DEEP) from error
     except msgspec.DecodeError as error:

@@ -8,6 +8,7 @@ Differences from hypercorn:
 - Routes handle `Upgrade: h2c`, because BuildKit's clients use it for a gRPC hijack.
 - Routes handle websockets, because a route must check before the handshake whether there is a process to attach to.
 - A disconnect is noticed even while another request waits behind the current one.
+- A URL may have bytes that are not ASCII, as in net/http. curl does not escape those of a query.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from contextlib import suppress
 from email.utils import formatdate
 from http import HTTPStatus
 from typing import Any, Protocol, cast
+from urllib.parse import quote_from_bytes
 
 import h11
 import trio
@@ -44,6 +46,7 @@ from engine.lib.sockets.descriptors import ClientSockets, UntrustedClientSockets
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _ABSOLUTE = regexp.compile(r"(?i)https?://[^/?#]*")
+_ASCII = bytes(range(128))
 INBOX_BYTES_MAX = 1 << 18
 HEAD_BYTES_MAX = 1 << 20
 """As in net/http: one header can have the credentials of many registries."""
@@ -337,6 +340,23 @@ class EngineProtocol(H11Protocol):
             with suppress(_Paused):
                 await self._handle_events()
             await self._account_for_input()
+
+    async def _handle_events(self) -> None:
+        if self.connection.their_state is h11.IDLE:
+            self._escape_request_line()
+        await super()._handle_events()
+
+    def _escape_request_line(self) -> None:
+        """Escape the bytes of the next URL that h11 would refuse. Between requests, a new parser can take over."""
+        unparsed, has_ended = self.connection.trailing_data
+        line, newline, rest = unparsed.partition(b"\n")
+        if line.isascii() or not newline:
+            return
+        method, space, target = line.partition(b" ")
+        self.connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self.connection.receive_data(method + space + quote_from_bytes(target, _ASCII).encode() + newline + rest)
+        if has_ended:
+            self.connection.receive_data(b"")
 
     async def forget_head(self) -> None:
         """Stop charging the client for a request that has ended."""

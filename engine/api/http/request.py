@@ -156,8 +156,15 @@ class EngineRequest(TrioRequest):
     @functools.cached_property
     def args(self) -> MultiDict[str, str]:
         """The query. Invalid UTF-8 becomes U+FFFD, as in Go."""
-        text = self.query_string.decode("latin-1")
-        return MultiDict(parse_qsl(text, keep_blank_values=True, errors="replace"))
+        return self._parse_query("replace")
+
+    @property
+    def exact_args(self) -> MultiDict[str, str]:
+        """The query. Invalid UTF-8 is kept, as `os.fsdecode` does, so the values cannot be stored or sent as JSON."""
+        return self._parse_query("surrogateescape")
+
+    def _parse_query(self, errors: str) -> MultiDict[str, str]:
+        return MultiDict(parse_qsl(self.query_string.decode(errors=errors), keep_blank_values=True, errors=errors))
 
     @functools.cached_property
     def ignored_fields(self) -> list[str]:

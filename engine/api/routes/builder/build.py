@@ -22,6 +22,7 @@ from engine.builder.loader import BuilderLoader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import timestamps
+from engine.lib.gocompat.unicode import without_lone_surrogates
 from engine.operations.prune import is_dry_run, matches_label_filters, record_prune
 from engine.planning.builder.cache_policy import AGES, Prune, terms_of
 from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
@@ -214,7 +215,7 @@ def _json(query: Query, name: str, kind: type[T], description: str) -> T:
     """Decode a JSON parameter; an empty value of its type if it is missing or null."""
     text = query.text(name)
     try:
-        value = msgspec.json.decode(text or "null", type=kind | None)
+        value = msgspec.json.decode(without_lone_surrogates(text) or "null", type=kind | None)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"error reading {description}: {error}") from error
     return value or kind()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import os
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -12,8 +11,9 @@ from quart import Blueprint, Response
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import eager_raw_response
-from engine.api.params import Query, cause_of
+from engine.api.params import Query, cause_of, file_path
 from engine.drivers.interfaces.storage import PathStat
+from engine.lib.gocompat.unicode import as_valid_utf8
 from engine.operations.container.files import ContainerFiles
 
 STAT_HEADER = "X-Docker-Container-Path-Stat"
@@ -26,12 +26,12 @@ def blueprint(files: ContainerFiles) -> Blueprint:
     @routes.route("/containers/<name>/archive", methods=["HEAD"])  # registered before GET, which would answer HEAD too
     async def stat(name: str) -> Response:
         response = empty(200)
-        response.headers[STAT_HEADER] = _stat_header(await files.stat(name, Query.of(request).text("path")))
+        response.headers[STAT_HEADER] = _stat_header(await files.stat(name, file_path(request)))
         return response
 
     @routes.get("/containers/<name>/archive")
     async def get(name: str) -> Response:
-        container_id, path_stat, chunks = await files.archive(name, Query.of(request).text("path"))
+        container_id, path_stat, chunks = await files.archive(name, file_path(request))
         response = await eager_raw_response(chunks, TAR)
         await files.record_read(container_id, "archive-path", cause_of(request))
         response.headers[STAT_HEADER] = _stat_header(path_stat)
@@ -42,7 +42,7 @@ def blueprint(files: ContainerFiles) -> Blueprint:
         query = Query.of(request)
         await files.extract(
             name,
-            query.text("path"),
+            file_path(request),
             _chunks(request.body),
             cause_of(request),
             no_overwrite_dir_non_dir=query.flag("noOverwriteDirNonDir"),
@@ -52,7 +52,7 @@ def blueprint(files: ContainerFiles) -> Blueprint:
 
     @routes.get("/containers/<name>/changes")
     async def changes(name: str) -> Response:
-        rows = [{"Path": _as_utf8(change.path), "Kind": change.kind} for change in await files.changes(name)]
+        rows = [{"Path": as_valid_utf8(change.path), "Kind": change.kind} for change in await files.changes(name)]
         return json_response(rows or None)
 
     @routes.get("/containers/<name>/export")
@@ -65,18 +65,13 @@ def blueprint(files: ContainerFiles) -> Blueprint:
     return routes
 
 
-def _as_utf8(name: str) -> str:
-    """Replace the bytes of a file name that are not UTF-8 by U+FFFD, as Go's JSON does."""
-    return os.fsencode(name).decode(errors="replace")
-
-
 def _stat_header(stat: PathStat) -> str:
     document = {
-        "name": _as_utf8(stat.name),
+        "name": as_valid_utf8(stat.name),
         "size": stat.size,
         "mode": stat.mode,
         "mtime": stat.mtime,
-        "linkTarget": _as_utf8(stat.link_target),
+        "linkTarget": as_valid_utf8(stat.link_target),
     }
     return base64.b64encode(msgspec.json.encode(document)).decode()
 
