@@ -7,6 +7,8 @@ and the calls. Source: moby/buildkit session/.
 from __future__ import annotations
 
 import hashlib
+import json
+import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TypeVar
@@ -33,6 +35,7 @@ from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.gocompat.unicode import without_lone_surrogates
 from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import ByteStream, Connection, Headers, Stream, StreamClosedError
 from engine.lib.rpc.messages import decode, encode
@@ -299,7 +302,7 @@ class Sessions:
             "followpaths": list_attribute(source, "local.followpaths"),
         }
         hint = source.attributes.get("local.sharedkeyhint", name)
-        key = "\0".join((session.shared_key, hint, name, msgspec.json.encode(fields).decode()))
+        key = "\0".join((session.shared_key, hint, name, json.dumps(fields, separators=(",", ":"))))
         metadata = [("dir-name", name)]
         for field, values in fields.items():
             metadata += grpc.strings(values, field)
@@ -454,9 +457,12 @@ def _exporter(number: int) -> Sequence[tuple[str, str]]:
 
 
 def list_attribute(source: Source, name: str) -> tuple[str, ...]:
-    """Return an attribute that is a JSON list."""
+    """Return an attribute that is a JSON list. Unlike msgspec, `json` keeps the escaped bytes of a file name."""
     text = source.attributes.get(name, "")
     try:
-        return () if text in ("", "null") else bounded_json.decode_as(text.encode(), tuple[str, ...])
-    except msgspec.MsgspecError as error:
+        if text in ("", "null"):
+            return ()
+        bounded_json.decode_as(without_lone_surrogates(text).encode(), tuple[str, ...])
+        return tuple(os.fsdecode(os.fsencode(value)) for value in json.loads(text))  # It refuses other surrogates.
+    except (msgspec.MsgspecError, UnicodeEncodeError) as error:
         raise Rejected(Reason.INVALID, f"invalid {name}: {error}") from error

@@ -359,10 +359,11 @@ def _copy_to_new_tree(output: Output, copy: Copy) -> Output:
 
 
 def _json_list(texts: Sequence[str]) -> str:
-    """Return a JSON list with Go's escapes for HTML."""
+    """Return a JSON list with Go's escapes for HTML. A byte that is not UTF-8 is the escape of its surrogate."""
     if not texts:
         return ""
     encoded = json.dumps(list(texts), ensure_ascii=False, separators=(",", ":"))
+    encoded = encoded.encode(errors="backslashreplace").decode()
     return encoded.translate({code: f"\\u{code:04x}" for code in map(ord, "<>&\u2028\u2029")})
 
 

@@ -22,17 +22,22 @@ EXPRESSIONS_MAX, INSTRUCTIONS_MAX = 5_000, 250_000
 """The limits for the patterns that need a regular expression. `**/*.pyc` has about 30 instructions."""
 _COMPARISON_STEPS, _SEARCH_STEPS = 50, 500
 _ESCAPED = frozenset(".+()|{}$")
+_INVALID_BYTES = {code: f"\\x{{{code:x}}}" for code in range(0xDC80, 0xDD00)}
+"""RE2 takes the surrogates that stand for them only as escapes."""
 
 
 def parse_ignore_file(data: bytes) -> tuple[str, ...]:
-    """Return the patterns of a `.dockerignore`, relative to the context. Raises Rejected."""
+    """Return the patterns of a `.dockerignore`, relative to the context. Raises Rejected.
+
+    Bytes that are not UTF-8 are kept as in `os.fsdecode`, so that they match those of a file name.
+    """
     if len(data) > TEXT_LENGTH_MAX:
         raise Rejected(Reason.INVALID, f"the file is larger than {TEXT_LENGTH_MAX} bytes")
     patterns = []
     for line in data.removeprefix(b"\xef\xbb\xbf").split(b"\n"):
         if len(line) > LINE_LENGTH_MAX:
             raise Rejected(Reason.INVALID, "bufio.Scanner: token too long")
-        text = line.decode(errors="replace")
+        text = line.decode(errors="surrogateescape")
         pattern = text.strip(SPACES)
         if text.startswith("#") or not pattern:
             continue
@@ -178,11 +183,12 @@ def _expression(text: str) -> str:
         elif character == "?":
             pieces.append("[^/]")
         elif character == "\\":
-            pieces.append("\\" + text[position : position + 1])
+            escaped = text[position : position + 1]
+            pieces.append(escaped if escaped and ord(escaped) in _INVALID_BYTES else "\\" + escaped)
             position += 1
         else:
             pieces.append("\\" + character if character in _ESCAPED else character)
-    return "".join((*pieces, "$"))
+    return "".join((*pieces, "$")).translate(_INVALID_BYTES)
 
 
 def _check(text: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import socket
@@ -266,6 +267,23 @@ def test_only_the_changed_files_of_a_context_are_sent(engine: Engine, tmp_path: 
     write(tmp_path, {"d/b": "5", "d/e": "6"})
     build(engine, tmp_path, "-t", "changing")
     assert engine.out("run", "--rm", "changing").split() == ["/c/d/b:5", "/c/d/e:6", "/c/keep.log:4"]
+
+
+@pytest.mark.slow
+def test_a_line_of_dockerignore_that_is_not_utf8_matches_by_its_bytes(engine: Engine, tmp_path: Path) -> None:
+    copied = set(map(os.fsdecode, (b"M\xf6ller", "M\ufffdller".encode(), b"a.key")))
+    names = copied.union(map(os.fsdecode, (b"M\xfcller", b"\xe4.key")))
+    context = write(tmp_path / "context", {"Dockerfile": "FROM scratch\nCOPY . /", **dict.fromkeys(names, "")})
+    (context / ".dockerignore").write_bytes(b"M\xfcller\n\xe4*.key\nDockerfile\n.dockerignore\n")
+    build(engine, context, "-o", str(tmp_path / "out"))
+    assert set(os.listdir(tmp_path / "out")) == copied
+
+    archive = subprocess.check_output(["tar", "-C", context, "-c", "."])
+    status, body = engine.request("POST", "/build?version=2&t=uploaded", archive)
+    assert (status, b'"error"' in body) == (200, False), body
+    exported = engine.request("GET", f"/containers/{engine.out('create', 'uploaded', 'none')}/export")[1]
+    with tarfile.open(fileobj=io.BytesIO(exported)) as tar:
+        assert set(tar.getnames()).intersection(names) == copied
 
 
 @pytest.mark.slow

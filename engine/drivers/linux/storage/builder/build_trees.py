@@ -656,7 +656,7 @@ def _action_fields(action: operations.FileAction) -> Action:
     for kind in ("copy", "mkfile", "mkdir", "rm", "symlink"):
         operation = getattr(action, kind)
         if operation is not None:
-            fields: Action = json.loads(msgspec.json.encode(operation))
+            fields: Action = json.loads(json.dumps(msgspec.to_builtins(operation)))  # A pattern can have surrogates.
             return {**fields, "kind": kind, "source": action.secondary_input}
     raise AssertionError("the graph was checked: an action is of one kind")
 
