@@ -22,15 +22,23 @@ async def half_close_and_drain(sock: trio.socket.SocketType) -> None:
     Closing a socket with unread input resets the connection. The client then sees an error, and over TCP it also loses
     the output that is still on its way.
     """
-    with suppress(OSError), trio.move_on_after(DRAIN_S_MAX):  # OSError: the client has disconnected
+    with suppress(OSError):  # The client has disconnected.
         sock.shutdown(socket.SHUT_WR)
-        while True:
+        deadline = trio.current_time() + DRAIN_S_MAX
+        while trio.current_time() < deadline:
             with trio.move_on_after(DRAIN_S):
-                while await sock.recv(_DISCARD_BYTES):
-                    pass
+                await _discard_input(sock)
                 return
             if not undelivered_bytes(sock.fileno()):
-                return
+                break
+        if sock.family == socket.AF_UNIX:  # It can refuse further input, so that none is left at the close.
+            sock.shutdown(socket.SHUT_RD)
+            await _discard_input(sock)
+
+
+async def _discard_input(sock: trio.socket.SocketType) -> None:
+    while await sock.recv(_DISCARD_BYTES):
+        pass
 
 
 def reset_on_close(sock: trio.socket.SocketType, *, enabled: bool) -> None:

@@ -11,6 +11,7 @@ import socket
 import ssl
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +24,7 @@ from tests.support.clients.hijacked import HijackedClient, TlsSocket, hijack
 from tests.support.engine import COMMAND_S, Daemon, Engine, add_namespace, running_engine
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.dockerd import running_dockerd
-from tests.support.servers.registry import tool
+from tests.support.servers.registry import TOOLS, tool
 from tests.twin.twins import find_peer, peer_flags
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -59,11 +60,12 @@ class Endpoint:
             sock = socket.create_connection(("127.0.0.1", PORT), DEADLINE_S)
         return TlsSocket(sock, ssl.create_default_context(cafile=self.authority)) if self.transport == "tls" else sock
 
-    def cli(self, *arguments: str) -> list[str]:
-        """Return a command line of the docker CLI."""
+    def cli(self, *arguments: str, program: str = "") -> list[str]:
+        """Return a command line of a docker CLI; by default of the usual one."""
         host = self.daemon.host if self.transport == "unix" else f"tcp://127.0.0.1:{PORT}"
         tls = ["--tlsverify", f"--tlscacert={self.authority}"] if self.transport == "tls" else []
-        return ["nsenter", f"--net=/run/netns/{self.daemon.name}", tool("docker"), "-H", host, *tls, *arguments]
+        docker = [program or tool("docker"), "-H", host, *tls]
+        return ["nsenter", f"--net=/run/netns/{self.daemon.name}", *docker, *arguments]
 
 
 @contextlib.contextmanager
@@ -190,8 +192,9 @@ def test_the_input_of_a_client_that_has_closed_arrives(endpoint: Endpoint, phase
 @each_kind
 @each_phase
 def test_unread_input_causes_no_error(endpoint: Endpoint, phase: str, kind: str) -> None:
-    with process_in(phase, endpoint, kind, "read line") as process:
-        process.client.send(b"y\n" * 50_000)
+    """The input fits into the socket. For a running process, it is more than the pipes on its way take from there."""
+    with process_in(phase, endpoint, kind, "read line; sleep 0.3") as process:
+        process.client.send(b"y\n" * (150_000 if phase == RUNNING else 50_000))
         assert process.exit_code() == 7
         assert process.client.read_streams() == {1: OUTPUT}
 
@@ -200,7 +203,9 @@ def test_unread_input_causes_no_error(endpoint: Endpoint, phase: str, kind: str)
     "command", [("run", "--network=none", "-i", "busybox"), ("exec", "-i", "host")], ids=["run", "exec"]
 )
 def test_the_cli_gets_the_exit_code_in_spite_of_endless_input(endpoint: Endpoint, command: tuple[str, ...]) -> None:
-    cli = endpoint.cli(*command, "sh", "-c", f"read line; sleep 0.3; {ENDING}")
+    """The distribution's CLI is preferred, because a current one ignores a reset that comes after the exit code."""
+    program = str(TOOLS / "docker") if (TOOLS / "docker").exists() else ""
+    cli = endpoint.cli(*command, "sh", "-c", "read line; seq 5000; sleep 0.3; exit 7", program=program)
     done = subprocess.run(["sh", "-c", 'yes | "$@"', "sh", *cli], capture_output=True, timeout=COMMAND_S, check=False)
     assert (done.returncode, done.stderr) == (7, b"")
     assert done.stdout == OUTPUT
@@ -258,6 +263,22 @@ def test_unread_input_causes_no_error_after_a_restart_of_the_engine(endpoint: En
         engine.cli("exec", "host", "touch", "/go")
         assert process.exit_code() == 7
         assert endpoint.transport == "tls" or process.client.read_streams() == {1: OUTPUT}
+
+
+@only_engines
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_client_that_never_stops_sending_is_closed(endpoint: Endpoint, engine: Engine, restarts: bool) -> None:
+    """It has not read the end of its stream at that time, and still finds no error there."""
+    with process_in(RUNNING, endpoint, "exec", "read line") as process:
+        if restarts and endpoint.transport != "tls":  # The copier then ends the connection.
+            engine.restart()
+        process.client.send(b"line\n")
+        process.client.read_until(b"\n5000\n")
+        deadline = time.monotonic() + DEADLINE_S
+        with pytest.raises(ConnectionError):
+            while time.monotonic() < deadline:
+                process.client.send(bytes(1 << 20))
+        assert process.client.read_all() == b""
 
 
 @only_engines

@@ -78,6 +78,8 @@ class Closing:
     def _on_timeout(self) -> None:
         if undelivered_bytes(self._sock.fileno()) and time.monotonic() < self._deadline:
             self._loop.call_later(DRAIN_S, self, self._on_timeout)
+        elif self._sock.family == socket.AF_UNIX:
+            self._sock.shutdown(socket.SHUT_RD)  # Its input now ends, so that none is left at the close.
         else:
             self._close()
 
