@@ -184,7 +184,7 @@ class ExitRecorder:
             lost=exited.lost,
             ran_for_ns=exited.ran_for_ns,
             signal=exited.signal,
-            # An exit from the journal, or from the supervisor of an older version, comes without it.
+            # An exit from the journal comes without it.
             usage=None if exited.lost else exited.usage or self._meter.usage(state.container_id),
         )
         correlation = f"exit:{state.container_id}:{exited.run}"

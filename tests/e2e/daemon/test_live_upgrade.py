@@ -38,7 +38,6 @@ pytestmark = [
 
 SERVE = "echo started; echo page > /www/index.html; exec httpd -f -h /www"
 HEALTH = ("--health-cmd", "test ! -e /sick", "--health-interval", "500ms", "--health-retries", "1")
-NEEDS_SUPERVISOR = "needs a newer supervisor"
 PROJECT = """
 name: shop
 services:
@@ -201,7 +200,6 @@ def test_health_checks_continue(host: Host) -> None:
 
 
 def test_old_containers_follow_the_hosts_name_servers(host: Host) -> None:
-    """Version 0.1 kept no digest of a container's resolv.conf, so the file may have been edited, and stays."""
     engine = host.engine
     with standing_in(engine.name), socket.socket(type=socket.SOCK_DGRAM) as name_server:
         name_server.bind((HOST_ADDRESS, 53))
@@ -211,8 +209,7 @@ def test_old_containers_follow_the_hosts_name_servers(host: Host) -> None:
             engine.wait_for(lambda name=name: "the host's DNS settings changed" in host.why(name))
         engine.cli("exec", "-d", "client", "nslookup", "intranet.example")
         assert b"intranet" in name_server.recv(512)
-    has_followed = HOST_ADDRESS in engine.out("exec", "plain", "cat", "/etc/resolv.conf")
-    assert has_followed != ("resolv.conf was left alone" in host.why("plain"))
+    assert HOST_ADDRESS in engine.out("exec", "plain", "cat", "/etc/resolv.conf")
 
 
 def test_a_container_gets_its_own_id_range_after_an_upgrade(host: Host) -> None:
@@ -222,11 +219,10 @@ def test_a_container_gets_its_own_id_range_after_an_upgrade(host: Host) -> None:
     assert host.engine.out("exec", "web", "stat", "-c", "%u", "/www/new") == "0"
 
 
-def test_idmap_works_or_is_refused(host: Host, tmp_path: Path) -> None:
+def test_idmap_works(host: Host, tmp_path: Path) -> None:
     os.chown(tmp_path, 1000, 1000)
-    done = host.engine.cli("run", "--rm", "-v", f"{tmp_path}:/src:idmap", "busybox", "touch", "/src/new", check=False)
-    owners = [path.stat().st_uid for path in tmp_path.iterdir()]
-    assert owners == ([] if NEEDS_SUPERVISOR in done.stderr else [1000]), done.stderr
+    host.engine.cli("run", "--rm", "-v", f"{tmp_path}:/src:idmap", "busybox", "touch", "/src/new")
+    assert [path.stat().st_uid for path in tmp_path.iterdir()] == [1000]
 
 
 def test_a_read_only_socket_denies_and_names_the_container(host: Host) -> None:

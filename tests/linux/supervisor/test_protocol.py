@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import socket
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon.bootstrap import check_supervisor
+from engine.drivers.linux.runtime import connection as connection_module
 from engine.drivers.linux.runtime.connection import Connection
 from engine.drivers.linux.runtime.copier_policy import copier_sandbox
 from engine.drivers.linux.supervisor.protocol import messages, wire
@@ -40,6 +42,22 @@ async def test_a_supervisor_of_another_version_is_reported_and_keeps_its_contain
     with pytest.raises(ConfigError, match="has protocol version"):  # what `ishmaeld dry-run` asks
         await check_supervisor(DaemonConfig(exec_root=upgraded._exec_root, data_root=upgraded._data_root))
     assert before.running
+    assert await port.runtime.list() == before
+
+
+@pytest.mark.parametrize("extensions", [{}, {"extensions": ("idmap",)}], ids=["0.1", "0.2"])
+async def test_a_supervisor_from_before_0_3_is_not_taken_over(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch, extensions: dict[str, tuple[str, ...]]
+) -> None:
+    await sleeper(port)
+    before = await port.runtime.list()
+    hello = {"protocol": 1, "pid": 7, "copier": 0, "spare": False, **extensions}
+    monkeypatch.setattr(connection_module, "_greet", AsyncMock(return_value=hello))
+    upgraded = Connection(port.runtime._connection._exec_root, port.runtime._connection._data_root)
+    with pytest.raises(ConfigError, match=r"is from a version before 0\.3.* keep running"):
+        await check_supervisor(DaemonConfig(exec_root=upgraded._exec_root, data_root=upgraded._data_root))
+    with pytest.raises(DriverError, match=r"before 0\.3"):
+        await upgraded.open()
     assert await port.runtime.list() == before
 
 

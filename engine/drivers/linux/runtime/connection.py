@@ -58,6 +58,8 @@ UNUSED_S = 2.0
 """A supervisor that this engine never needed stays this long. It was started only as a test, and for its journal."""
 READ_ONLY_VERBS = (HELLO.name, LIST.name)
 """Requests that do not count as work."""
+REQUIRED_EXTENSIONS = frozenset(("idmap", "cgroup delegation"))
+"""Every supervisor since version 0.3 has these. One that lacks any is not taken over."""
 
 
 class SupervisorError(Exception):
@@ -132,12 +134,14 @@ async def _check_protocol(sock: trio.socket.SocketType) -> bool:
 def _require_version(hello: HelloReply) -> None:
     version = _protocol_version(hello)
     if version != wire.PROTOCOL_VERSION:
-        raise DriverError(
-            "start supervisor",
-            f"the supervisor (pid {hello['pid']}) has protocol version {version}, and this engine needs version "
-            f"{wire.PROTOCOL_VERSION}: its containers keep running; stop them with the engine that started them",
-            kind=ErrorKind.CONFLICT,
-        )
+        problem = f"has protocol version {version}, and this engine needs version {wire.PROTOCOL_VERSION}"
+    elif not REQUIRED_EXTENSIONS.issubset(hello.get("extensions", ())):
+        problem = "is from a version before 0.3, which this engine cannot take over"
+    else:
+        return
+    remedy = "its containers keep running; stop them and any plugins with the engine that started them, or reboot"
+    message = f"the supervisor (pid {hello['pid']}) {problem}: {remedy}"
+    raise DriverError("start supervisor", message, kind=ErrorKind.CONFLICT)
 
 
 async def _send_last(sock: trio.socket.SocketType, verb: Verb[NoArguments, None]) -> None:

@@ -221,7 +221,7 @@ class LinuxRuntime:
 
     def _on_notification(self, notification: Notification) -> None:
         if notification[0] == "exit":
-            self._add_exit(Exit(**notification[1], usage=_usage(notification[2] if len(notification) == 3 else None)))
+            self._add_exit(Exit(**notification[1], usage=_usage(notification[2])))
         elif notification[0] == "oom":
             self._add_oom(OutOfMemory(**notification[1]))
         elif notification[0] == "output_dropped":
@@ -310,10 +310,6 @@ class LinuxRuntime:
         compiled = self._compile(spec_filter) if spec_filter else Filter()
         self._groups.refresh_facts((launch.spec.get("linux") or {}).get("resources") or {})
         start_plan = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
-        if any("id_map" in mount for mount in start_plan["mounts"]):
-            await self._require_extension("idmap")
-        if "delegation" in start_plan["cgroup"]:
-            await self._require_extension("cgroup delegation")
         self._learn_cgroup(launch)
         async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
             # Last, because only the supervisor's reply releases the scope.
@@ -323,7 +319,10 @@ class LinuxRuntime:
             return await self._connection.request(messages.START, request, fds)
 
     async def _require_extension(self, name: str) -> None:
-        """Raise DriverError if the supervisor is from before an upgrade, and would ignore a part of the plan."""
+        """Raise DriverError if the supervisor is from before an upgrade, and would ignore a part of the plan.
+
+        Only extensions that are not in `connection.REQUIRED_EXTENSIONS` need this.
+        """
         if name not in (await self._connection.request(messages.HELLO, {})).get("extensions", ()):
             message = (
                 f"{name} needs a newer supervisor than the one that has been running since before the upgrade: "
@@ -514,7 +513,9 @@ class LinuxRuntime:
     async def list(self) -> Inventory:
         has_no_supervisor = self._has_no_supervisor or self._connection.dismissed
         listing = (
-            messages.ListReply(running=[], exits=[], starting=0) if has_no_supervisor else await self._settled_list()
+            messages.ListReply(running=[], exits=[], starting=0, usages={})
+            if has_no_supervisor
+            else await self._settled_list()
         )
         running = tuple(
             Running(
@@ -651,7 +652,7 @@ class LinuxRuntime:
 
 
 def _exits_of(listing: messages.ListReply) -> tuple[Exit, ...]:
-    usages = listing.get("usages", {})
+    usages = listing["usages"]
     return tuple(
         Exit(**record, usage=_usage(usages.get((record["container_id"], record["exec_id"], record["run"]))))
         for record in listing["exits"]

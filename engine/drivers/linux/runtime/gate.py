@@ -17,9 +17,6 @@ from engine.drivers.linux.runtime.scope_plan import scope_of
 from engine.lib.errors import DriverError
 from engine.lib.files import closing_fd
 
-PASSES = b"!!"
-"""A process reads one byte. The second is for older supervisors, which may replace the process after the gate."""
-
 
 def may_wait(launch: Launch) -> bool:
     """Whether the process may be created before its prerequisite is met.
@@ -48,7 +45,7 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
     async def open_gate() -> None:
         try:
             await prerequisite()
-            os.write(opener, PASSES)
+            os.write(opener, b"!")
         except Exception as error:
             errors.insert(0, error)
         finally:

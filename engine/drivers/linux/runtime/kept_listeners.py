@@ -30,15 +30,9 @@ def _take(path: str) -> list[socket.socket]:
             supervisor.connect(path)
             wire.send(supervisor, (1, RETURN_LISTENERS.name, {}))
             while (received := wire.receive(supervisor)) is not None:
-                (sequence, ok, _), fds = received
-                if not sequence:
-                    continue  # a notification
-                if not ok:
-                    _logger.warning(
-                        "the running supervisor is too old to keep sockets open: containers that mount one of "
-                        "`sockets` must be restarted after the engine, until all containers have been stopped once"
-                    )
-                return [socket.socket(fileno=fd) for fd in fds]
+                (sequence, _, _), fds = received
+                if sequence:  # Otherwise it is a notification.
+                    return [socket.socket(fileno=fd) for fd in fds]
         except (FileNotFoundError, ConnectionError):
             pass  # There is no supervisor, or it has just ended.
         except OSError as error:

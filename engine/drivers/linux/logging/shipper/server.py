@@ -33,20 +33,19 @@ _DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "
 _EXTRAS = {"awslogs": "aws", "gcplogs": "gcp"}
 
 
-def main(path: str, files: Sequence[str] | None = None) -> None:
+def main(path: str, files: Sequence[str]) -> None:
     """Serve the listening socket that is stdin.
 
     Args:
         path: Where the socket is bound.
-        files: The credentials and authorities that it may read. None for a container that version 0.2.0 started: its
-            command names no files, so this shipper is not confined.
+        files: The credentials and authorities that it may read.
     """
     close_all_but({0, 1, 2})
     os.fchmod(2, 0o600)
     faulthandler.enable()
     os.chdir("/")
     logging.basicConfig(format="%(asctime)s %(message)s")
-    visible = set() if files is None else set(enter_sandbox([path, *files])) - {path}
+    visible = set(enter_sandbox([path, *files])) - {path}
     threading.stack_size(STACK_BYTES)
     listener = socket.socket(fileno=0)
     busy_at = time.monotonic()

@@ -307,12 +307,8 @@ def _die_with_supervisor(settings: Settings) -> None:
 
 
 def exec_process(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
-    """Run the steps of an exec.
-
-    `request` has the plan and a pidfd of the container's first process. An older supervisor whose files were upgraded
-    in place sends a third value (fresh.py), which is ignored.
-    """
-    plan, target = request[:2]
+    """Run the steps of an exec. `request` has the plan and a pidfd of the container's first process."""
+    plan, target = request
     _enter(plan, target, settings)
     slave = _open_terminal(plan, report, console=False)
     _run(plan["process"], stdio, slave, settings, report, in_pid_namespace=False)

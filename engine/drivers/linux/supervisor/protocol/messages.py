@@ -128,13 +128,13 @@ class ListReply(TypedDict):
 
     Attributes:
         starting: The number of containers whose program does not run yet.
-        usages: The fields of `Usage` for the exits, by container, exec and run. Version 0.1 does not send them.
+        usages: The fields of `Usage` for the exits, by container, exec and run.
     """
 
     running: list[RunningProcess]
     exits: list[ExitRecord]
     starting: int
-    usages: NotRequired[dict[tuple[str, str, int], dict[str, int]]]
+    usages: dict[tuple[str, str, int], dict[str, int]]
 
 
 class OomRecord(TypedDict):
@@ -170,13 +170,12 @@ CANCEL_ATTACHMENT = Verb[int, None]("cancel_attachment")
 RESIZE = Verb[ResizeRequest, None]("resize")
 WAIT_DRAINED = Verb[RunRef, None]("wait_drained")
 KEEP_LISTENERS = Verb[NoArguments, None]("keep_listeners")
-"""Its descriptors replace those that the supervisor keeps open for the next engine. Older supervisors refuse it."""
+"""Its descriptors replace those that the supervisor keeps open for the next engine."""
 RETURN_LISTENERS = Verb[NoArguments, None]("return_listeners")
-"""The reply has those descriptors. Older supervisors refuse it."""
+"""The reply has those descriptors."""
 
 Notification = (
     tuple[Literal["exit"], ExitRecord, dict[str, int]]  # the fields of `Usage`
-    | tuple[Literal["exit"], ExitRecord]  # from version 0.1
     | tuple[Literal["oom"], OomRecord]
     | tuple[Literal["output_dropped"], str]  # container id
     | tuple[Literal["stream_end"], int, str, int]  # attachment id, reason, run
