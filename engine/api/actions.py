@@ -22,6 +22,7 @@ _IRREGULAR = {
     "GET events": "system.events",
     "GET health": "system.health",
     "GET why": "system.why",
+    "GET supervisor": "supervisor.inspect",
     "POST auth": "system.login",
     "POST commit": "container.commit",
     "GET containers/archive": "container.copy-from",

@@ -28,7 +28,7 @@ from engine.api.routes.container import (
 )
 from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
-from engine.api.routes.system import diagnosis, disk_usage, drift, events, info, why
+from engine.api.routes.system import diagnosis, disk_usage, drift, events, info, supervisor, why
 from engine.eventlog.store import StateStore
 from engine.version import parse_min_api_version
 
@@ -59,6 +59,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         diagnosis.blueprint(store, settings, backends.conditions),
         disk_usage.blueprint(store, config.data_root, backends.sizes, backends.builder),
         drift.blueprint(backends.drift, backends.check_start),
+        supervisor.blueprint(backends.supervisor),
         why.blueprint(backends.explainer),
         lifecycle.blueprint(
             backends.containers,

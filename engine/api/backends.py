@@ -33,6 +33,7 @@ from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
 from engine.operations.rollback.requests import RollbackOperations
+from engine.operations.supervisor import SupervisorOperations
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.undo.successors import SuccessorRemover
@@ -84,6 +85,7 @@ class Backends:
     successors: SuccessorRemover
     deployments: DeploymentHistory
     upgrades: UpgradeOperations
+    supervisor: SupervisorOperations
     rollbacks: RollbackOperations
     retention: RetentionPolicy
     sizes: Sizes

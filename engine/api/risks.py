@@ -99,7 +99,7 @@ GROUPS = (
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
         "container.egress image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
-        "deployment.progress system.health system.info system.ping system.version",
+        "deployment.progress supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
     ),
     ActionGroup(
@@ -112,7 +112,7 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "exec.kill drift.check deployment.check deployment.report swarm.leave swarm.unlock",
+        "exec.kill drift.check deployment.check deployment.report supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),
     DELETING,

@@ -84,6 +84,11 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
         return erase_keys.run(arguments)
     try:
         config = options.load(arguments)
+        if arguments.command == "finish-upgrade":
+            from engine.cli import finish_upgrade
+
+            finish_upgrade.run(arguments, config)
+            return 0
         reexec_if_rootless(config, read_only=arguments.command == "dry-run")
         from engine.cli import maintenance
 

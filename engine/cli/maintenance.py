@@ -92,7 +92,7 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
     salvaged = salvage(root, [view for view in views.all() if view is not views.events], "")
     if salvaged.problem:
         raise ConfigError(f"Version {ENGINE_VERSION} would start read-only: {salvaged.statement}")
-    trio.run(bootstrap.check_supervisor, config)
+    is_supervisor_outdated = trio.run(bootstrap.check_supervisor, config)
     yield f"Version {ENGINE_VERSION} reads all {salvaged.position} events in {root}."
     yield ", ".join(f"{kind}: {len(getattr(views, kind))}" for kind in ("containers", "images", "networks", "volumes"))
     if running := sorted(state.name for state in views.containers if state.alive):
@@ -100,3 +100,6 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
         yield f"{verb}: {', '.join(running)}"
     if unfinished := sorted(state.name for state in views.containers if state.starting or state.stop):
         yield f"It would finish starting or stopping: {', '.join(unfinished)}"
+    if is_supervisor_outdated and running and config.live_restore:
+        yield "Warning: the supervisor of these containers is from another build, and stays while any of them runs."
+        yield "Some fixes wait for the new one. After the installation, `ishmaeld finish-upgrade` replaces it."

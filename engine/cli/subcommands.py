@@ -26,6 +26,7 @@ def parser() -> argparse.ArgumentParser:
     _add_doctor(commands.add_parser)
     _add_erase(commands.add_parser)
     _add_dry_run(commands.add_parser)
+    _add_finish_upgrade(commands.add_parser)
     _add_migrations(commands.add_parser)
     _add_import_docker(commands.add_parser)
     _add_restore(commands.add_parser)
@@ -70,6 +71,19 @@ def _add_dry_run(add_parser: AddParser) -> None:
         "Read the configuration and the whole log with this version, and say what a start would do. Changes nothing; "
         "another version may be running.",
     )
+
+
+def _add_finish_upgrade(add_parser: AddParser) -> None:
+    command = _add_with_engine_options(
+        add_parser,
+        "finish-upgrade",
+        "[--dry-run] [--force] [ENGINE OPTION]...",
+        "Replace the supervisor from before an upgrade: stop all containers in order, and start them again under the "
+        "new one. It first names those that cannot come back, and asks.",
+        listed=("host",),
+    )
+    command.add_argument("--dry-run", action="store_true", help="only say what would be restarted or lost")
+    command.add_argument("--force", action="store_true", help="do not ask")
 
 
 def _add_migrations(add_parser: AddParser) -> None:

@@ -40,6 +40,7 @@ other commands:
   ishmaeld doctor [--repair]      compare kernel and disk with the log, and repair differences
   ishmaeld erase CONTAINER...     destroy the keys of a container's environment and exec arguments
   ishmaeld dry-run                say whether this version can take over the log and the containers
+  ishmaeld finish-upgrade         restart all containers under the supervisor of this version
   ishmaeld migrate [--dry-run]    take the place of a running Docker, with all its containers
   ishmaeld migrate-back           go back to Docker, with the volumes that have changed
   ishmaeld import-docker [ROOT]   copy images, volumes, networks and containers of a stopped Docker

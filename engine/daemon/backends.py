@@ -30,6 +30,7 @@ from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
+from engine.operations.supervisor import SupervisorOperations
 from engine.operations.swarm.access import SwarmAccess, SwarmBackend
 from engine.operations.undo.successors import SuccessorRemover
 from engine.operations.volume.lifecycle import VolumeOperations
@@ -86,6 +87,7 @@ def create_backends(
         successors=SuccessorRemover(store, reactors.container_operations, pruner, networks, volumes, retention, sizes),
         deployments=reactors.deployments,
         upgrades=UpgradeOperations(store, reactors.deployments, snapshots, can_pause=settings.config.can_pause),
+        supervisor=SupervisorOperations(store, reactors.deployments, drivers.runtime.is_outdated),
         rollbacks=reactors.rollbacks,
         retention=retention,
         sizes=sizes,

@@ -48,6 +48,7 @@ from engine.daemon.start_errors import explained
 from engine.drivers.interfaces.dockerfiles import Dockerfiles
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.host import HostFacts
+from engine.drivers.linux.builds import resolver_build
 from engine.drivers.linux.diagnostics import requirements
 from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.diagnostics.mounts import LinuxMountInspector
@@ -98,6 +99,7 @@ from engine.formats.oci.spec import DEFAULT_CGROUP_PARENT
 from engine.lib.clock import SystemClock
 from engine.lib.concurrency.background import cancelled_at_exit, running_service
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
+from engine.lib.concurrency.waiting import until_first
 from engine.lib.entropy import SystemEntropy
 from engine.lib.errors import Rejected
 from engine.operations.refusals import Refusals
@@ -125,7 +127,8 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     """Run an engine until SIGTERM or SIGINT.
 
-    SIGHUP reloads the configuration, and SIGUSR1 writes the stacks of all tasks to a file.
+    SIGHUP reloads the configuration, and SIGUSR1 writes the stacks of all tasks to a file. To replace the supervisor,
+    the engine shuts down and another one boots in this process.
 
     Args:
         config: The configuration at the start.
@@ -154,28 +157,35 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
         try:
             check_exposure(sockets, config)
             config = replace(config, storage_driver=await storage_driver(config.data_root, config.storage_driver))
-            async with (
-                _restricted_sockets(config, sockets) as restricted,
-                _running_engine(config, id_map, tuple(sock.fileno() for sock in restricted)) as engine,
-            ):
-                memory.settle()
-                await engine.until_booted()
-                try:
-                    reload = partial(process.reload, engine, initial_config, reread, tls)
-                    await _serve(engine, sockets, restricted, metrics, tls, signals, reload)
-                finally:
-                    close_listeners(sockets)
-                # Nothing outlives the host, and systemd would end all containers at once.
-                if not engine.damage and (
-                    not engine.config.live_restore or await systemd.is_host_stopping(is_rootless=config.rootless)
-                ):
-                    async with trio.open_nursery() as nursery:
-                        nursery.start_soon(process.exit_on_third_signal, signals)
-                        nursery.start_soon(systemd.extend_stop_timeout)
-                        await engine.stop_containers()
-                        nursery.cancel_scope.cancel()
+            async with _restricted_sockets(config, sockets) as restricted, cancelled_at_exit() as nursery:
+                stalls = StallReporter()
+                while True:
+                    async with _running_engine(config, id_map, tuple(sock.fileno() for sock in restricted)) as engine:
+                        memory.settle()
+                        await engine.until_booted()
+                        trio.lowlevel.add_instrument(stalls)
+                        reload = partial(process.reload, engine, initial_config, reread, tls)
+                        if await _serve(engine, sockets, restricted, metrics, tls, signals, reload):
+                            close_listeners(sockets)
+                            await _stop_containers_unless_they_stay(engine, signals)
+                            return
+                        # The sockets stay open, so that clients wait for the next engine.
+                        run_forever(nursery, "watchdog between engines", systemd.feed_watchdog)
+                        await engine.replace_supervisor()
+                        config = engine.config
         finally:
             close_listeners(sockets)
+
+
+async def _stop_containers_unless_they_stay(engine: Engine, signals: AsyncIterator[int]) -> None:
+    config = engine.config
+    # Nothing outlives the host, and systemd would end all containers at once.
+    if not engine.damage and (not config.live_restore or await systemd.is_host_stopping(is_rootless=config.rootless)):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(process.exit_on_third_signal, signals)
+            nursery.start_soon(systemd.extend_stop_timeout)
+            await engine.stop_containers()
+            nursery.cancel_scope.cancel()
 
 
 def _check_restricted_sockets(config: DaemonConfig) -> None:
@@ -217,8 +227,18 @@ async def _serve(
     tls: TlsTerminator | None,
     signals: AsyncIterator[int],
     reload: Callable[[], Awaitable[None]],
-) -> None:
-    """Serve the API until a signal says to stop."""
+) -> bool:
+    """Serve the API. Return True when a signal says to stop, and False when the supervisor is to be replaced."""
+    if engine.is_replacing_supervisor:
+        return False
+    is_stopping = False
+
+    async def handle_signals() -> None:
+        nonlocal is_stopping
+        await Bulkhead("signals").supervise(partial(process.handle_signals, signals, reload, config.exec_root))
+        is_stopping = True
+        systemd.notify(systemd.STOPPING)
+
     config = engine.config
     async with trio.open_nursery() as nursery:
         answer_s = RESPONSE_GRACE_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
@@ -237,7 +257,6 @@ async def _serve(
             metrics_app.any_host_name = not any(ip_address(sock.getsockname()[0]).is_loopback for sock in metrics)
             await nursery.start(_serve_readers, metrics_app, metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
-        trio.lowlevel.add_instrument(StallReporter())
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
         watch = partial(engine.watch_conditions, lambda: tls.validities if tls else {}, socket_files(sockets))
@@ -245,10 +264,10 @@ async def _serve(
         run_forever(nursery, "disk alarm", engine.report_full_disk)
         run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
-        await Bulkhead("signals").supervise(partial(process.handle_signals, signals, reload, config.exec_root))
-        systemd.notify(systemd.STOPPING)
+        await until_first(handle_signals, partial(Bulkhead("upgrade").supervise, engine.until_replacement_is_requested))
         engine.leave_clients_attached()
         nursery.cancel_scope.cancel()
+    return is_stopping
 
 
 async def _serve_collectors(engine: Engine) -> None:
@@ -295,10 +314,14 @@ async def examine(config: DaemonConfig, repair: bool, confirmed: Sequence[str] =
             return await (engine.recover(confirmed) if repair else engine.examine())
 
 
-async def check_supervisor(config: DaemonConfig) -> None:
-    """Raise ConfigError if an engine of this version would refuse the running supervisor. Changes nothing."""
+async def check_supervisor(config: DaemonConfig) -> bool:
+    """Return whether an engine of this build would take over an outdated supervisor. Changes nothing.
+
+    Raises:
+        ConfigError: It would refuse the running supervisor.
+    """
     with explained():
-        await Connection(config.exec_root, config.data_root).check_version()
+        return await Connection(config.exec_root, config.data_root).check_version()
 
 
 async def teardown(config: DaemonConfig) -> None:
@@ -578,7 +601,7 @@ def _networking(
             relays=config.userland_proxy,
             id_map=id_map,
             prepared=False,
-            engine_version=ENGINE_VERSION,
+            resolver_build=resolver_build(),
             engine_id=roots.engine_id(config.data_root, SystemEntropy(), config.exec_root),
             pool_size=0 if read_only else NetworkingOptions().pool_size,
         ),

@@ -22,7 +22,7 @@ from engine.aggregates import catalog
 from engine.aggregates.decider import Cause
 from engine.aggregates.network.network import RemoveNetwork, RetireNetwork
 from engine.aggregates.swarm.membership import AddressRequest
-from engine.aggregates.system.daemon import ReportReloaded
+from engine.aggregates.system.daemon import ReportReloaded, ReportSupervisorReplacement
 from engine.aggregates.system.imports import ReportImport
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.swarm.cluster import NodeDescription
@@ -139,7 +139,6 @@ class Engine:
     @asynccontextmanager
     async def running(self, *, applies_restart_policies: bool = True) -> AsyncIterator[Engine]:
         """Start all parts, and stop them in reverse order. Containers continue."""
-        self._settings.applies_restart_policies = applies_restart_policies
         self._began = trio.current_time()
         async with AsyncExitStack() as stack:
             try:
@@ -148,6 +147,7 @@ class Engine:
                 await self._serve_read_only(stack, damaged.message)
                 yield self
                 return
+            self._settings.applies_restart_policies = applies_restart_policies and not self.is_replacing_supervisor
             recorder = DaemonEventRecorder(self.store, self.store.engine_id, self._drivers.host.facts())
             await recorder.begin()
             await start_webhooks(self.store, self.config.webhooks, nursery)
@@ -166,7 +166,7 @@ class Engine:
 
         As with dockerd, a systemd unit that is ordered after the engine then finds them running.
         """
-        if not self.damage:
+        if not (self.damage or self.is_replacing_supervisor):
             with trio.move_on_after(BOOT_S_MAX + (0 if self.config.live_restore else SURVIVORS_S)):
                 await self._reactors.containers.booted.wait()
 
@@ -293,6 +293,7 @@ class Engine:
             self._reactors.rollback_readiness.conditions,
             partial(failed_restores, store),
             partial(checks.dropped_output, views, drivers.runtime, config.exec_root),
+            partial(checks.outdated_supervisor, drivers.runtime),
             partial(swarm_conditions, store, self._reactors.swarm),
             ServiceCheck(self._reactors.swarm),
         )
@@ -430,6 +431,32 @@ class Engine:
         while True:
             await self._application.make_room_for_removal()
             await trio.sleep(shutdown.ROOM_INTERVAL_S)
+
+    @property
+    def is_replacing_supervisor(self) -> bool:
+        """Whether `replace_supervisor` is due. An earlier engine may have begun it."""
+        return not self.damage and self.store.log.state(catalog.DAEMON, self.store.engine_id).is_replacing_supervisor
+
+    async def until_replacement_is_requested(self) -> None:
+        if self.damage:
+            await trio.sleep_forever()
+        await self.store.pump.until(catalog.DAEMON, self.store.engine_id, lambda state: state.is_replacing_supervisor)
+
+    async def replace_supervisor(self) -> None:
+        """Stop all containers and end the supervisor. The next engine starts a new one, and the containers again.
+
+        If a container cannot be stopped, the supervisor stays, because only it can report that container's exit.
+        """
+        await self.stop_containers()
+        survivors = tuple(sorted(state.name for state in self.store.views.containers if state.alive or state.starting))
+        if survivors:
+            logger.error("the supervisor is not replaced, because these have not stopped: %s", checks.listed(survivors))
+        else:
+            await self._drivers.end_processes()
+        report = ReportSupervisorReplacement(
+            engine_id=self.store.engine_id, at=self._clock.now_ns(), survivors=survivors
+        )
+        await self.store.log.execute(report, cause=shutdown.CAUSE)
 
     async def teardown(self) -> None:
         """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""

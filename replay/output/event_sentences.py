@@ -328,6 +328,12 @@ def _own_sentence(event: Event) -> str:
             return f"freed {human_size(event.freed_bytes)} of {FREED[event.step]}: {shortage}"
         case daemon.SupervisorLost():
             return "lost the supervisor process of all containers"
+        case daemon.SupervisorReplacementRequested():
+            return "is stopping all containers to replace their supervisor"
+        case daemon.SupervisorReplacementEnded() if event.survivors:
+            return f"keeps the old supervisor, because {', '.join(event.survivors)} could not be stopped"
+        case daemon.SupervisorReplacementEnded():
+            return "has ended the old supervisor"
         case conditions.ConditionRaised():
             return f"has a problem: {event.condition.cause}"
         case conditions.ConditionCleared():

@@ -185,6 +185,7 @@ class StopContainer(ContainerCommand, frozen=True, kw_only=True):
         deadline: When SIGKILL follows, in ns; 0 for never.
         shutdown: The engine is shutting down, so the next one starts the container again under `unless-stopped`.
         after: See `ContainerStopRequested`.
+        resumes: See `ContainerStopRequested`.
     """
 
     at: int
@@ -192,6 +193,7 @@ class StopContainer(ContainerCommand, frozen=True, kw_only=True):
     deadline: int
     shutdown: bool = False
     after: tuple[str, ...] = ()
+    resumes: bool = False
 
 
 class ReportStopOverdue(ContainerCommand, frozen=True, kw_only=True):

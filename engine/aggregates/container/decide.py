@@ -153,7 +153,12 @@ def _start(state: ContainerState, command: c.StartContainer) -> Events:
 
 def _stop(state: ContainerState, command: c.StopContainer) -> Events:
     request = e.ContainerStopRequested(
-        at=command.at, signal=command.signal, deadline=command.deadline, shutdown=command.shutdown, after=command.after
+        at=command.at,
+        signal=command.signal,
+        deadline=command.deadline,
+        shutdown=command.shutdown,
+        after=command.after,
+        resumes=command.resumes,
     )
     if state.status is Status.RESTARTING:
         return (request, e.ContainerStopped(at=command.at))
@@ -370,6 +375,8 @@ def _remove(state: ContainerState, command: c.RemoveContainer) -> Events:
 def restarts_at_boot(state: ContainerState) -> bool:
     """Return whether the engine starts the container again when it finds it stopped after a boot."""
     policy: RestartPolicy = state.host.restart_policy
+    if state.resumes:
+        return True
     if not state.run:  # It may have run in Docker, but its import may be incomplete, and Docker may run it again.
         return False
     if state.has_timed_out or state.is_superseded:

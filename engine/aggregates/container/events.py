@@ -174,6 +174,7 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
         after: The names of the dependents that the shutdown has stopped first.
         unhealthy_restart: The number of this restart among consecutive restarts of an unhealthy container, from 1. It
             is 0 for any other stop. A container that has lost its network counts as unhealthy.
+        resumes: The shutdown replaces the supervisor, and the container starts afterwards whatever its restart policy.
     """
 
     NAME: ClassVar[str] = "container.stop_requested"
@@ -185,6 +186,7 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
     timed_out: bool = False
     after: tuple[str, ...] = ()
     unhealthy_restart: int = 0
+    resumes: bool = False
 
 
 class ContainerKillRequested(Event, frozen=True, kw_only=True):

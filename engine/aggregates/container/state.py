@@ -164,6 +164,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     stop: StopIntent | None = None
     manually_stopped: bool = False
+    resumes: bool = False
+    """It was stopped for a replacement of the supervisor, and its next start has not been requested yet."""
     has_timed_out: bool = False
     """The latest run has reached its time limit. Only a client starts the container again."""
     is_superseded: bool = False
@@ -481,6 +483,7 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
     return replace(
         state,
         stop=intent,
+        resumes=event.resumes,
         track_record=state.track_record if state.alive else state.track_record.relieved(event.at),
         manually_stopped=state.manually_stopped if event.shutdown or event.timed_out else not event.restart,
         has_timed_out=state.has_timed_out or event.timed_out,
@@ -496,6 +499,7 @@ def _kill_requested(state: ContainerState, event: e.ContainerKillRequested) -> C
     return replace(
         state,
         track_record=state.track_record.relieved(event.at) if ends_restarts else state.track_record,
+        resumes=state.resumes and not event.by_user,
         kill_signal=event.signal if event.ends else state.kill_signal,
         manually_stopped=state.manually_stopped or event.by_user or (event.ends and not is_stopped_by_engine),
     )
@@ -538,6 +542,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         start_requested_at=event.at,
         restart_due_at=0,
         stop=None,
+        resumes=False,
         manually_stopped=False,
         has_timed_out=False,
         is_superseded=False,

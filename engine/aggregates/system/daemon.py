@@ -68,6 +68,17 @@ class ReportSupervisorLost(DaemonCommand, frozen=True, kw_only=True):
     at: int
 
 
+class ReplaceSupervisor(DaemonCommand, frozen=True, kw_only=True):
+    """Stop all containers, end the supervisor, and start them again. Does nothing if that has begun already."""
+
+    at: int
+
+
+class ReportSupervisorReplacement(DaemonCommand, frozen=True, kw_only=True):
+    at: int
+    survivors: tuple[str, ...]
+
+
 class DiskUser(msgspec.Struct, frozen=True, kw_only=True):
     """A user of disk space. `what` describes it (`the log of container web`), and `size` is in bytes."""
 
@@ -141,6 +152,21 @@ class SupervisorLost(Event, frozen=True, kw_only=True):
     at: int
 
 
+class SupervisorReplacementRequested(Event, frozen=True, kw_only=True):
+    """`ishmaeld finish-upgrade` has asked for a restart of all containers under a new supervisor."""
+
+    NAME: ClassVar[str] = "daemon.replacement_requested"
+    at: int
+
+
+class SupervisorReplacementEnded(Event, frozen=True, kw_only=True):
+    """The old supervisor has ended, unless there are `survivors`: the names of containers that could not be stopped."""
+
+    NAME: ClassVar[str] = "daemon.replacement_ended"
+    at: int
+    survivors: tuple[str, ...] = ()
+
+
 class DaemonState(msgspec.Struct, frozen=True, kw_only=True):
     """The engine's last start and reload. `version` is "" before the first start."""
 
@@ -151,15 +177,27 @@ class DaemonState(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""
     runs: bool = False
     supervisor_lost_at: int = 0
+    is_replacing_supervisor: bool = False
 
 
-DaemonEvent = DaemonReloaded | DaemonStarted | DaemonStopped | DaemonRecovered | SupervisorLost | DiskFilled
+DaemonEvent = (
+    DaemonReloaded
+    | DaemonStarted
+    | DaemonStopped
+    | DaemonRecovered
+    | SupervisorLost
+    | SupervisorReplacementRequested
+    | SupervisorReplacementEnded
+    | DiskFilled
+)
 AnyCommand = (
     ReportReloaded
     | ReportDaemonStarted
     | ReportDaemonStopped
     | ReportRecovered
     | ReportSupervisorLost
+    | ReplaceSupervisor
+    | ReportSupervisorReplacement
     | ReportDiskFilled
 )
 
@@ -176,6 +214,10 @@ def evolve(state: DaemonState, event: DaemonEvent) -> DaemonState:
             return state
         case SupervisorLost():
             return replace(state, supervisor_lost_at=event.at)
+        case SupervisorReplacementRequested():
+            return replace(state, is_replacing_supervisor=True)
+        case SupervisorReplacementEnded():
+            return replace(state, is_replacing_supervisor=False)
         case _:
             assert_never(event)
 
@@ -196,6 +238,11 @@ def decide(state: DaemonState, command: AnyCommand) -> tuple[Event, ...]:
         case ReportSupervisorLost():
             is_same_loss = command.at - state.supervisor_lost_at < SAME_LOSS_NS
             return () if is_same_loss else (SupervisorLost(at=command.at),)
+        case ReplaceSupervisor():
+            return () if state.is_replacing_supervisor else (SupervisorReplacementRequested(at=command.at),)
+        case ReportSupervisorReplacement():
+            ended = SupervisorReplacementEnded(at=command.at, survivors=command.survivors)
+            return (ended,) if state.is_replacing_supervisor else ()
         case _:
             assert_never(command)
 

@@ -188,6 +188,10 @@ class Runtime(Protocol):
         """Return whether the supervisor answers in time. True if none runs because none is needed."""
         ...
 
+    def is_outdated(self) -> bool:
+        """Return whether the supervisor is from another build than the engine, as after an upgrade."""
+        ...
+
     def dropped_output(self, within_s: float) -> list[ContainerID]:
         """Return the containers whose log driver has dropped output in the last seconds."""
         ...

@@ -84,7 +84,7 @@ def outage_of(observed: Observation, deadline: int, now: Now) -> str:
     if now.at < deadline:
         return ""
     if not observed.trouble:
-        return f"{state.name} has been down with nothing to start it" if is_stopped(state) else ""
+        return f"{state.name} has been down with nothing to start it" if is_stopped(state) and not state.resumes else ""
     began_at = now.moment_of(record.troubled_at)
     has_lasted = now.at >= began_at + now.observation_ns
     is_repeated = now.moment_of(record.troubled_before_at) >= max(deadline, began_at - now.timeout_ns)

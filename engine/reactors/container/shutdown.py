@@ -1,4 +1,4 @@
-"""Stops containers with the engine if live-restore is turned off."""
+"""Stops containers with the engine if live-restore is turned off, the host goes down, or the supervisor is replaced."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from functools import partial
 
 import trio
 
-from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.catalog import CONTAINER, DAEMON
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import SURVIVORS_ACTOR, TEARDOWN_ACTOR
 from engine.drivers.interfaces.runtime import Streams
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Rejected, StuckError
+from engine.planning.container.resumption import is_resumable
 from engine.planning.container.start_order import RECORDED_MAX, DependencyGraph, stopped_before
 from engine.planning.container.status import is_stopped
 from engine.reactors.container.start_stop import request_stop, stop_timeout_s, wait_until_settled
@@ -91,8 +92,11 @@ async def request_shutdown_stop(
     store: StateStore, state: ContainerState, default_s: int, cause: Cause, after: tuple[str, ...] = ()
 ) -> bool:
     """Begin a stop after which the restart policy still applies. Return False if the container does not need it."""
+    resumes = store.log.state(DAEMON, store.engine_id).is_replacing_supervisor and is_resumable(state)
     try:
-        await request_stop(store, state, cause, default_timeout_s=default_s, shutdown=True, after=after)
+        await request_stop(
+            store, state, cause, default_timeout_s=default_s, shutdown=True, after=after, resumes=resumes
+        )
     except Rejected:
         return False
     return True

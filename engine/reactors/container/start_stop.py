@@ -102,11 +102,13 @@ async def request_stop(
     options: StopOptions = _NO_OPTIONS,
     shutdown: bool = False,
     after: tuple[str, ...] = (),
+    resumes: bool = False,
 ) -> None:
     """Record a stop.
 
     The default timeout applies if neither the options nor the container have one. With `shutdown`, the engine stops the
     container for its own end, so the restart policy still applies; `after` names the dependents that it stopped first.
+    With `resumes`, the next engine starts the container also without a restart policy.
 
     Raises:
         Rejected: The container is not running, or the signal is invalid.
@@ -119,6 +121,7 @@ async def request_stop(
         deadline=stop_deadline(now_ns, stop_timeout_s(state, default_timeout_s, options)),
         shutdown=shutdown,
         after=after,
+        resumes=resumes,
     )
     await store.log.execute(command, cause=cause)
 

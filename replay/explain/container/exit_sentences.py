@@ -184,6 +184,8 @@ def _requested_ending(
 
 
 def _shutdown_sentence(request: Recorded, host_events: HostEvents, name: str, when: str) -> str:
+    if isinstance(request.event, c.ContainerStopRequested) and request.event.resumes:
+        return f"`ishmaeld finish-upgrade` stopped {name} {when}, to replace its supervisor."
     if request.cause.actor == TEARDOWN_ACTOR:
         return f"`ishmaeld teardown` stopped {name} {when}."
     if request.cause.actor == SURVIVORS_ACTOR:

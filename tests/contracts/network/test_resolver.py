@@ -381,14 +381,14 @@ async def test_another_version_replaces_the_resolver_without_losing_a_query(
         port.publish(spec.network_id, [])
 
     try:
-        old = new_networking(NetworkingOptions(pool_size=0, engine_version="1"), exec_root=tmp_path)
+        old = new_networking(NetworkingOptions(pool_size=0, resolver_build="1"), exec_root=tmp_path)
         async with running(old):
             await adopt(old.resolver)
             old.resolver.publish(spec.network_id, records, remote=True)
             await site.ask("service")
         (old_pid,) = resolvers(tmp_path)
         monkeypatch.setattr(linux_resolver, "CHECK_INTERVAL_S", 1.0)
-        new = new_networking(NetworkingOptions(pool_size=0, engine_version="2"), exec_root=tmp_path)
+        new = new_networking(NetworkingOptions(pool_size=0, resolver_build="2"), exec_root=tmp_path)
         async with running(new):
             await adopt(new.resolver)
             assert addresses(await site.ask("service")) == ["172.18.0.5"]

@@ -26,7 +26,9 @@ pytestmark = pytest.mark.root
 def test_every_verb_has_a_handler(tmp_path: Path) -> None:
     verbs = {verb.name for verb in vars(messages).values() if isinstance(verb, messages.Verb)}
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        assert Supervisor(listener, str(tmp_path), str(tmp_path), copier_sandbox())._request_handlers().keys() == verbs
+        assert (
+            Supervisor(listener, str(tmp_path), str(tmp_path), copier_sandbox(), "")._request_handlers().keys() == verbs
+        )
 
 
 async def test_a_supervisor_of_another_version_is_reported_and_keeps_its_containers(
@@ -67,13 +69,7 @@ async def test_an_extension_that_the_supervisor_would_ignore_is_refused(port: Ru
         await port.runtime._require_extension("teleport")
 
 
-@pytest.mark.parametrize(
-    ("name", "newer"),
-    [("PROTOCOL_VERSION", wire.PROTOCOL_VERSION + 1), ("EXTENSIONS", (*wire.EXTENSIONS, "teleport"))],
-)
-async def test_a_spare_supervisor_of_another_version_is_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, newer: object
-) -> None:
+async def test_a_spare_supervisor_of_another_build_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class ReplacedError(Exception):
         pass
 
@@ -82,7 +78,7 @@ async def test_a_spare_supervisor_of_another_version_is_replaced(
 
     connection = Connection(str(tmp_path / "exec"), str(tmp_path / "data"))
     await connection._start()
-    monkeypatch.setattr(wire, name, newer)
+    monkeypatch.setattr(connection_module, "supervisor_build", lambda: "newer")
     monkeypatch.setattr(connection, "_start", start)
     assert not await connection.is_there()
     assert os.path.exists(connection.path), "an engine that only reads leaves it alone"

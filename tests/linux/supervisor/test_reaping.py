@@ -16,7 +16,7 @@ def test_an_error_in_reaping_one_child_does_not_hide_the_next(tmp_path: Path, mo
     """One signal may stand for several children, so there is no further signal for those after the failed one."""
     readable, writable = os.pipe()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        supervisor = Supervisor(listener, str(tmp_path), str(tmp_path), copier_sandbox())
+        supervisor = Supervisor(listener, str(tmp_path), str(tmp_path), copier_sandbox(), "")
         ended, reported = ["bad", "good", "another"], []
 
         def reap() -> None:

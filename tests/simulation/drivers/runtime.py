@@ -48,6 +48,9 @@ class SimulatedRuntime:
     async def is_responsive(self, timeout_s: float) -> bool:
         return True
 
+    def is_outdated(self) -> bool:
+        return False
+
     def dropped_output(self, within_s: float) -> list[str]:
         return []
 

@@ -175,6 +175,13 @@ async def supervisor(runtime: Runtime, exec_root: str) -> list[Condition]:
     return [Condition(kind="supervisor", cause=cause, remedy=remedy, stops_containers=True)]
 
 
+def outdated_supervisor(runtime: Runtime) -> Iterator[Condition]:
+    if runtime.is_outdated():
+        cause = "the supervisor and its log processes are from before the upgrade, so some fixes are not in effect"
+        remedy = "Run `ishmaeld finish-upgrade`, which restarts all containers, or reboot the host."
+        yield Condition(kind="old_supervisor", severity=Severity.WARNING, cause=cause, remedy=remedy)
+
+
 async def resolver(resolver: Resolver, exec_root: str) -> list[Condition]:
     if await resolver.is_responsive(ANSWER_TIMEOUT_S):
         return []

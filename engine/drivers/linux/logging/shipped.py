@@ -13,6 +13,7 @@ from engine.aggregates.container import log_options
 from engine.aggregates.values.logging.servers import LogServer
 from engine.aggregates.values.logging.subject import tag
 from engine.drivers.interfaces.runtime import LogSpec
+from engine.drivers.linux.builds import supervisor_build
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.servers import queue, server
 from engine.drivers.linux.sandbox.launcher import import_path
@@ -35,8 +36,8 @@ def plan(log: LogSpec) -> dict[str, Any]:
     env = {name: value for name, value in sorted(os.environ.items()) if regexp.fullmatch(_VARIABLES, name)}
     files = _files(env, log.subject.config)
     command = python_command("-I", "-S", "-c", _BOOT, import_path(), *files)
-    # A shipper keeps its environment, and sees only the files that existed at its start. Others need another shipper.
-    identity = (command, env, list(map(os.path.exists, files)))
+    # A shipper keeps its code and environment, and sees only the files that existed at its start. Others need another.
+    identity = (supervisor_build(), command, env, list(map(os.path.exists, files)))
     name = f"logs-{zlib.crc32(repr(identity).encode()):08x}"
     shipper = {"command": command, "env": env, "hello": msgspec.json.encode((log.driver, log.subject))}
     policy = queue(log.subject.config, patience=3, acks=True)

@@ -79,8 +79,8 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
     id_map: IdMap | None = None
     prepared: bool = True
     engine_id: str = ""
-    engine_version: str = ""
-    """A resolver process that another version has started is replaced."""
+    resolver_build: str = ""
+    """A resolver process of another build is replaced."""
 
     @property
     def filters_ipv6(self) -> bool:

@@ -20,6 +20,7 @@ from typing import Any
 
 import trio
 
+from engine.drivers.linux.builds import supervisor_build
 from engine.drivers.linux.runtime.copier_policy import copier_sandbox
 from engine.drivers.linux.supervisor import kernel, occupancy
 from engine.drivers.linux.supervisor.protocol import wire
@@ -56,6 +57,8 @@ SPARE_S = 60.0
 """A supervisor without work stays this long after the last request. It takes 8 MiB, and the next one 30 ms to start."""
 UNUSED_S = 2.0
 """A supervisor that this engine never needed stays this long. It was started only as a test, and for its journal."""
+OUTDATED_POLL_S = 0.1
+"""How often an outdated supervisor without containers is asked whether it has written their last output."""
 READ_ONLY_VERBS = (HELLO.name, LIST.name)
 """Requests that do not count as work."""
 REQUIRED_EXTENSIONS = frozenset(("idmap", "cgroup delegation"))
@@ -109,26 +112,29 @@ def _protocol_version(hello: HelloReply) -> int:
     return hello.get("protocol", 0)
 
 
+def _is_outdated(hello: HelloReply) -> bool:
+    """Whether a supervisor runs other code than this engine would start."""
+    return hello.get("build") != supervisor_build()
+
+
 def _should_be_replaced(hello: HelloReply) -> bool:
-    """Whether a supervisor holds nothing, and has another protocol version or lacks an extension."""
-    has_extensions = set(wire.EXTENSIONS) <= set(hello.get("extensions", ()))
-    return not (_protocol_version(hello) == wire.PROTOCOL_VERSION and has_extensions) and hello["spare"]
+    return _is_outdated(hello) and hello["spare"]
 
 
-async def _check_protocol(sock: trio.socket.SocketType) -> bool:
-    """Return whether a new connection can be used. A spare supervisor of another version is dismissed.
+async def _check_protocol(sock: trio.socket.SocketType) -> HelloReply | None:
+    """Return the greeting of a new connection; None if it cannot be used. A spare outdated supervisor is dismissed.
 
     Raises:
         DriverError: The supervisor has another version and holds containers. It is left alone.
     """
     hello = await _greet(sock)
     if hello is None:
-        return False
+        return None
     if _should_be_replaced(hello):
         await _send_last(sock, LEAVE)
-        return False
+        return None
     _require_version(hello)
-    return True
+    return hello
 
 
 def _require_version(hello: HelloReply) -> None:
@@ -178,6 +184,9 @@ class Connection:
         self._needed.set()
         self._used_at = -math.inf
         self._is_shut_down = False
+        self._build = supervisor_build()
+        self.is_outdated = False
+        """Whether the last supervisor that was connected is from another build."""
 
     @property
     def dismissed(self) -> bool:
@@ -188,15 +197,22 @@ class Connection:
         """Return after the supervisor was told to end. Raises DriverError if it is lost."""
         await trio.sleep(UNUSED_S)
         while True:
-            if trio.current_time() - self._used_at >= SPARE_S and not self._pending:
-                hello_sequence = self._sequence + 1
-                spare = (await self.request(HELLO, {}))["spare"]
-                if spare and self._sequence == hello_sequence and not self._pending and self._sock is not None:
-                    break
+            if trio.current_time() - self._used_at >= SPARE_S and await self.end_if_spare():
+                break
             await trio.sleep(SPARE_S / 4)
+        self._needed = trio.Event()
+
+    async def end_if_spare(self) -> bool:
+        """Tell the supervisor to end if it holds nothing, and return whether so. Raises DriverError if it is lost."""
+        if self._pending:
+            return False
+        hello_sequence = self._sequence + 1
+        is_spare = (await self.request(HELLO, {}))["spare"]
+        if not is_spare or self._sequence != hello_sequence or self._pending or self._sock is None:
+            return False
         self.notify(LEAVE, {})
         self.hang_up()  # the connection must end, even if the message could not be sent
-        self._needed = trio.Event()
+        return True
 
     def hang_up(self) -> None:
         """Send nothing more. `receive` still reads the replies that are on their way, such as that to a shutdown."""
@@ -251,15 +267,16 @@ class Connection:
                     await self._end_idle(sock)
                     continue
                 try:
-                    is_usable = await _check_protocol(sock)
+                    hello = await _check_protocol(sock)
                 except BaseException:
                     sock.close()
                     raise
-                if not is_usable:
+                if hello is None:
                     sock.close()
                     continue
                 self._sock = sock
                 self._raw = raw
+                self.is_outdated = _is_outdated(hello)
                 if self._listener_fds is not None:
                     self.notify(KEEP_LISTENERS, {}, self._listener_fds)
                 self._connected.set()
@@ -267,15 +284,21 @@ class Connection:
         raise _unreachable_error("connect")
 
     async def is_there(self) -> bool:
-        """Whether a supervisor of this data root is running. A spare one of another version does not count."""
+        """Whether a supervisor of this data root is running. A spare outdated one does not count."""
         hello = await self._ask_running()
         return hello is not None and not _should_be_replaced(hello)
 
-    async def check_version(self) -> None:
-        """Raise DriverError if `open` would refuse the running supervisor. Another engine may be connected to it."""
+    async def check_version(self) -> bool:
+        """Return whether `open` would take over an outdated supervisor. Another engine may be connected to it.
+
+        Raises:
+            DriverError: `open` would refuse the running supervisor.
+        """
         hello = await self._ask_running()
-        if hello is not None and not _should_be_replaced(hello):
-            _require_version(hello)
+        if hello is None or _should_be_replaced(hello):
+            return False
+        _require_version(hello)
+        return _is_outdated(hello)
 
     async def _ask_running(self) -> HelloReply | None:
         with trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
@@ -333,7 +356,7 @@ class Connection:
                 # runc would take systemd's variables for its own.
                 env={key: value for key, value in os.environ.items() if not key.startswith(("NOTIFY_", "LISTEN_"))},
                 check=False,
-                stdin=wire.encode(copier_sandbox()),
+                stdin=wire.encode((self._build, copier_sandbox())),
                 stdout=subprocess.DEVNULL,
                 capture_stderr=True,
             )

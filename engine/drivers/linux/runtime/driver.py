@@ -43,7 +43,7 @@ from engine.drivers.linux.logging.connect import LogServerError, connect_to_log
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.runtime import cgroup_plan, descendants, fuse, gate, plan, scope_plan, systemd
-from engine.drivers.linux.runtime.connection import Connection, SupervisorError
+from engine.drivers.linux.runtime.connection import OUTDATED_POLL_S, Connection, SupervisorError
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.start_errors import (
     CREATE_PREFIX,
@@ -165,11 +165,24 @@ class LinuxRuntime:
         try:
             if not was_dismissed:
                 await self._synchronize(first)
-            if not (self._read_only or self.facts.rootless):  # a rootless one keeps the namespaces
+            if self._connection.is_outdated and not self._read_only:
+                await self._end_when_empty()
+                self._was_dismissed = True
+            elif not (self._read_only or self.facts.rootless):  # a rootless one keeps the namespaces
                 await self._connection.dismiss_when_spare()
                 self._was_dismissed = True
         except DriverError:
             self._connection.hang_up()
+
+    async def _end_when_empty(self) -> None:
+        """End an outdated supervisor as soon as it holds nothing. `run` then starts another."""
+        while True:
+            if self._running:
+                await self._changed.wait()
+            elif await self._connection.end_if_spare():
+                return
+            else:
+                await trio.sleep(OUTDATED_POLL_S)
 
     async def _synchronize(self, first: bool) -> None:
         """Take over the exits that happened while there was no connection, and report processes that were lost.
@@ -326,7 +339,7 @@ class LinuxRuntime:
         if name not in (await self._connection.request(messages.HELLO, {})).get("extensions", ()):
             message = (
                 f"{name} needs a newer supervisor than the one that has been running since before the upgrade: "
-                "stop all containers once, and restart the engine"
+                "run `ishmaeld finish-upgrade`"
             )
             raise DriverError("start", message, kind=ErrorKind.CONFLICT)
 
@@ -486,6 +499,9 @@ class LinuxRuntime:
                 await trio.sleep(timeout_s / 4)  # It has ended, and the next one may still be in time.
         return False
 
+    def is_outdated(self) -> bool:
+        return self._connection.is_outdated
+
     def dropped_output(self, within_s: float) -> list[ContainerID]:
         oldest = trio.current_time() - within_s
         self._dropped_at = {container_id: at for container_id, at in self._dropped_at.items() if at >= oldest}
@@ -592,7 +608,7 @@ class LinuxRuntime:
         self._leaving = True
 
     async def shutdown(self) -> None:
-        """Kill all containers and end the supervisor. For `ishmaeld teardown`, never used when an engine stops."""
+        """Kill all containers and end the supervisor. For `ishmaeld teardown` and `ishmaeld finish-upgrade`."""
         await self._request(messages.SHUTDOWN, {}, sent=self._connection.stay_down)
 
     # ---- Streams

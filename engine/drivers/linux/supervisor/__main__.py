@@ -1,6 +1,6 @@
 """`python -S -E -I .../supervisor/__main__.py <exec-root> <data-root>`: becomes a daemon, then the supervisor.
 
-Its stdin has the sandbox of the copier. The command returns 0 when a supervisor listens on
+Its stdin has its build and the sandbox of the copier. The command returns 0 when a supervisor listens on
 `<exec-root>/supervisor.sock`, either this one or one that was running already (a lock file decides). After an earlier
 error it returns 1 with a message on stderr; 2 if it was killed before it could report.
 """
@@ -64,7 +64,7 @@ def prepare(exec_root: str, data_root: str, status_writer: int) -> Supervisor:
     from supervisor.protocol import wire  # type: ignore[import-not-found]
     from supervisor.server import server  # type: ignore[import-not-found]
 
-    copier_sandbox = wire.decode(sys.stdin.buffer.read())
+    build, copier_sandbox = wire.decode(sys.stdin.buffer.read())
     path = exec_root + "/supervisor.sock"
     if os.path.exists(path):
         os.unlink(path)
@@ -79,7 +79,7 @@ def prepare(exec_root: str, data_root: str, status_writer: int) -> Supervisor:
     kernel.prctl(kernel.PR_SET_CHILD_SUBREAPER, 1)
     _redirect_stdio(exec_root + "/supervisor.log")
     faulthandler.enable()  # The copier inherits it.
-    supervisor: Supervisor = server.Supervisor(listener, exec_root, data_root, copier_sandbox)
+    supervisor: Supervisor = server.Supervisor(listener, exec_root, data_root, copier_sandbox, build)
     supervisor.prepare()
     gc.collect()
     gc.freeze()

@@ -143,7 +143,7 @@ class LinuxResolver:
         if self._sandboxes and process is not None:
             has_replied = await process.ping(resolver_process.REPLY_TIMEOUT_S)
             # One of another version is about to be replaced, and may not have understood.
-            if not has_replied or process.version != self._kernel.options.engine_version:
+            if not has_replied or process.version != self._kernel.options.resolver_build:
                 raise DriverError("serve", "the resolver has not confirmed the change", retriable=True)
 
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
@@ -248,7 +248,7 @@ class LinuxResolver:
         """Start a resolver if there is none, and return after ending it because it is idle or of another version."""
         process = self._process
         if process is None:
-            process = self._process = resolver_process.start(self._exec_root, self._kernel.options.engine_version)
+            process = self._process = resolver_process.start(self._exec_root, self._kernel.options.resolver_build)
             await self._send_everything()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(process.outbox.run, name="resolver-outbox")
@@ -274,7 +274,7 @@ class LinuxResolver:
         missed_pings = 0
         while missed_pings < _MISSED_PINGS_MAX:
             await trio.sleep(CHECK_INTERVAL_S)
-            is_outdated = process.version not in (None, self._kernel.options.engine_version)
+            is_outdated = process.version not in (None, self._kernel.options.resolver_build)
             if self._is_idle() or (is_outdated and not self._unclaimed):
                 return
             missed_pings = 0 if await process.ping(CHECK_INTERVAL_S) else missed_pings + 1

@@ -39,6 +39,7 @@ class HelloReply(TypedDict):
         copier: The copier's pid; 0 while there is none.
         spare: Nothing would be lost if it ended now.
         extensions: The supervisor's `wire.EXTENSIONS`.
+        build: Identifies its code (drivers/linux/builds.py). Versions up to 0.5 do not send it.
     """
 
     protocol: int
@@ -46,6 +47,7 @@ class HelloReply(TypedDict):
     copier: int
     spare: bool
     extensions: NotRequired[tuple[str, ...]]
+    build: NotRequired[str]
 
 
 class StartRequest(TypedDict):

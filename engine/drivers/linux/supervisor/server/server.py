@@ -48,7 +48,10 @@ KILLED_EXECS_MAX = 2
 class Supervisor:
     """Serves the engines that connect to `listener`."""
 
-    def __init__(self, listener: socket.socket, exec_root: str, data_root: str, copier_sandbox: Sandbox) -> None:
+    def __init__(
+        self, listener: socket.socket, exec_root: str, data_root: str, copier_sandbox: Sandbox, build: str
+    ) -> None:
+        self._build = build
         self._listener = listener
         self._exec_root = exec_root
         self._settings = Settings(os.fsencode(exec_root + "/rootfs"), [], (), kernel.pidfd_open(os.getpid()))
@@ -183,6 +186,7 @@ class Supervisor:
             "copier": self._copier.pid,
             "spare": self._is_spare(),
             "extensions": EXTENSIONS,
+            "build": self._build,
         }
 
     def _on_leave(self, request: messages.NoArguments, call: Call) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.upgrades.releases import FORMER
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
 from tests.support.clients.in_container import run_client
@@ -29,7 +30,6 @@ from tests.support.processes import content, resolvers
 from tests.support.security.own_ids import BASE, OWN
 from tests.support.security.user_namespaces import copy_of_etc
 
-FORMER = os.environ.get("ISHMAEL_FORMER", "")
 pytestmark = [
     pytest.mark.root,
     pytest.mark.real_processes,
@@ -254,10 +254,10 @@ def test_an_old_container_is_stopped_measured_and_restored(host: Host) -> None:
     assert host.has_former_supervisor()
 
 
-def test_the_remedy_suggested_by_a_refusal_works(host: Host, tmp_path: Path) -> None:
-    """The policy of `client` starts it as soon as the engine is back, which must not keep the former supervisor."""
+def test_the_supervisor_is_replaced_after_the_last_container(host: Host, tmp_path: Path) -> None:
     engine = host.engine
     engine.cli("stop", *engine.out("ps", "-q").split())
+    engine.wait_for(lambda: not host.has_former_supervisor())
     engine.restart()
     engine.wait_for(lambda: state(engine, "client", "Status") == "running")
     os.chown(tmp_path, 1000, 1000)

@@ -1,0 +1,105 @@
+"""What `ishmaeld finish-upgrade` asks for: the replacement of a supervisor from before an upgrade.
+
+The request is only recorded here. The engine then shuts down and boots again (daemon/bootstrap.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+
+import msgspec
+
+from engine.aggregates.catalog import DAEMON
+from engine.aggregates.container.lifecycle import STARTABLE
+from engine.aggregates.decider import Cause
+from engine.aggregates.deployment import Verdict
+from engine.aggregates.kept import KeptStatus
+from engine.aggregates.snapshot import SnapshotStatus
+from engine.aggregates.system.daemon import ReplaceSupervisor
+from engine.eventlog.store import StateStore
+from engine.lib.errors import Reason, Rejected
+from engine.lib.printable import abridged
+from engine.operations.deployments.history import DeploymentHistory
+from engine.planning.container.resumption import Fate, fates, unfinished_jobs
+from engine.planning.rollback.automatic import trigger_of
+from engine.planning.rollback.observations import observe
+from engine.planning.rollback.verdicts import next_change_at
+
+_NAMES_MAX = 5
+_BUSY = (SnapshotStatus.COPYING, SnapshotStatus.HOLDING, SnapshotStatus.SWAPPING)
+
+
+class SupervisorStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The state of the supervisor.
+
+    Attributes:
+        outdated: It is from another build than the engine.
+        replacing: Its replacement was requested, and not all containers have been started again.
+    """
+
+    outdated: bool
+    replacing: bool
+
+
+class SupervisorOperations:
+    """Checks and records requests to replace the supervisor."""
+
+    def __init__(self, store: StateStore, deployments: DeploymentHistory, is_outdated: Callable[[], bool]) -> None:
+        self._store = store
+        self._deployments = deployments
+        self._is_outdated = is_outdated
+
+    def status(self) -> SupervisorStatus:
+        store = self._store
+        is_requested = store.log.state(DAEMON, store.engine_id).is_replacing_supervisor
+        is_resuming = any(state.resumes and state.status in STARTABLE for state in store.views.containers)
+        return SupervisorStatus(outdated=self._is_outdated(), replacing=is_requested or is_resuming)
+
+    def plan(self) -> list[Fate]:
+        """Return what a replacement would do to each running container.
+
+        Raises:
+            Rejected: The supervisor is up to date, or work is in progress that must not be interrupted.
+        """
+        if not self._is_outdated():
+            raise Rejected(Reason.CONFLICT, "the supervisor is up to date")
+        if work := list(self._work_in_progress()):
+            raise Rejected(Reason.CONFLICT, f"try again after the end of {abridged(work, _NAMES_MAX)}")
+        return fates(list(self._store.views.containers))
+
+    async def replace(self, accepted: Collection[str] | None, cause: Cause) -> list[Fate]:
+        """Request the replacement, and return its plan.
+
+        Args:
+            accepted: The ids of the containers whose loss the user has agreed to; None for any.
+            cause: The request.
+
+        Raises:
+            Rejected: As for `plan`, or another container would be lost.
+        """
+        plan = self.plan()
+        lost = (fate for fate in plan if not fate.is_resumed)
+        if accepted is not None and (new := [fate.name for fate in lost if fate.id not in accepted]):
+            raise Rejected(Reason.CONFLICT, f"these would not come back either: {abridged(new, _NAMES_MAX)}")
+        store = self._store
+        await store.log.execute(ReplaceSupervisor(engine_id=store.engine_id, at=store.clock.now_ns()), cause=cause)
+        return plan
+
+    def _work_in_progress(self) -> Iterator[str]:
+        views = self._store.views
+        now = self._deployments.now()
+        for history in views.deployments:
+            current = history.current
+            is_untried = current.is_update and current.verdict is Verdict.UNTRIED
+            is_observed = is_untried and next_change_at(current, observe(current, views, now), now) is not None
+            if history.rollback or (history.awaits_response and trigger_of(history.attempted, views)):
+                yield f"the rollback of {history.name}"
+            elif is_observed or self._deployments.is_beginning(history.scope):
+                yield f"the update of {history.name}, which has no verdict yet"
+        for snapshot in views.snapshots:
+            if snapshot.status in _BUSY and not snapshot.is_stuck:
+                yield f"the snapshot or restore of {snapshot.volume}"
+        if any(record.status is KeptStatus.RESTORING for record in views.kept):
+            yield "`docker undo`"
+        for state in unfinished_jobs(list(views.containers)):
+            yield f"the job {state.name}"

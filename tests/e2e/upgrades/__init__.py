@@ -1,0 +1,1 @@
+"""Upgrades of the engine under running containers, and the way back."""

@@ -1,0 +1,25 @@
+"""The source trees of earlier builds. `make trial NAME=upgrade` names those of real releases."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from tests.support.engine import ROOT
+
+FORMER = os.environ.get("ISHMAEL_FORMER", "")
+"""The last release, or ""."""
+OLDER = os.environ.get("ISHMAEL_OLDER", "")
+"""The release before that, or ""."""
+
+
+def other_build(folder: Path) -> Path:
+    """Return the last release, or else a copy of this tree in `folder` with the same version and another supervisor."""
+    if FORMER:
+        return Path(FORMER).resolve()
+    for package in ("engine", "replay"):
+        shutil.copytree(ROOT / package, folder / package)
+    with (folder / "engine/drivers/linux/supervisor/loop.py").open("a") as source:
+        source.write("# another build\n")
+    return folder
