@@ -7,7 +7,7 @@ These are `migrate`, `migrate-back`, `import-docker`, `check-import`, `dry-run`,
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import trio
@@ -44,9 +44,7 @@ def run(arguments: argparse.Namespace, config: DaemonConfig) -> None:
     elif arguments.command == "check-import":
         check_import(_docker_root(arguments), unix_socket(config, arguments), config)
     elif arguments.command == "restore":
-        config, id_map = bootstrap.remapped(config)
-        with roots.locked(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
-            print("\n".join(restore(Path(arguments.backup), Path(config.data_root), force=arguments.force)))
+        print("\n".join(_restore(arguments, config)))
     elif arguments.command == "restore-swarm":
         print("\n".join(map(printable, trio.run(_restore_swarm, arguments, config))))
     elif arguments.command == "teardown":
@@ -58,6 +56,17 @@ def run(arguments: argparse.Namespace, config: DaemonConfig) -> None:
 def _docker_root(arguments: argparse.Namespace) -> DockerRoot:
     containerd = Path(arguments.containerd_root).resolve() if arguments.containerd_root else None
     return DockerRoot(Path(arguments.root).resolve(), containerd)
+
+
+def _restore(arguments: argparse.Namespace, config: DaemonConfig) -> list[str]:
+    """Restore the log from a backup, and return the lines to print."""
+    config, id_map = bootstrap.remapped(config)
+
+    def end_containers(container_ids: Collection[str]) -> None:
+        trio.run(bootstrap.end_containers, config, container_ids)
+
+    with roots.locked(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
+        return list(restore(Path(arguments.backup), Path(config.data_root), end_containers, force=arguments.force))
 
 
 async def _restore_swarm(arguments: argparse.Namespace, config: DaemonConfig) -> list[str]:

@@ -1,26 +1,32 @@
 """`ishmaeld restore`: puts a copy from `replay backup` in the place of the log.
 
-The former log is set aside. The files of containers that are newer than the backup stay where they are, and `ishmaeld
-doctor` lists them. The copy is complete in the data root before anything is moved, and an interrupted restore can be
-repeated.
+The former log is set aside, and so are the files of containers that are newer than the backup. The copy is complete in
+the data root before anything is moved, and an interrupted restore can be repeated.
 """
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
+from signal import SIGKILL
 
 import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS, DAEMON, DEPLOYMENT, SNAPSHOT, VOLUME
+from engine.aggregates.container.commands import ReportStartFailed, ReportUpdateFailed, StopContainer, UpdateContainer
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.restart import has_policy
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.deployment import AbortRollback, ReportRolledBack
 from engine.aggregates.snapshot import ReportSwapFailed, SnapshotState, SnapshotStatus
 from engine.aggregates.system.daemon import ReportDaemonStopped
+from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.ids import HEX_ID
 from engine.aggregates.volume import ReportVolumeRemoveFailed, VolumeStatus
 from engine.config.daemon import ConfigError
@@ -29,31 +35,41 @@ from engine.eventlog.write.application import Application
 from engine.lib.clock import SystemClock
 from engine.lib.file_patterns import matching
 from engine.lib.files import exists, is_directory, is_file, sync_path
+from engine.lib.printable import abridged
 from engine.lib.removal import temporary_folder
+from engine.planning import transactions
+from engine.planning.container.forgotten_writers import RunHistory, overtaken
+from engine.planning.container.status import is_stopped
 from engine.projections.containers import Containers
+from engine.projections.events.feed import EventsFeed
 from engine.projections.images import Images
 from engine.projections.kept import KeptObjects
 from engine.projections.snapshots import Snapshots
+from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 
 _LOG = ("events.db*", "archive/*.segment", "archive/*.states", "views.db*", "views-events.db*")
 _CAUSE = Cause(actor="ishmaeld restore", correlation="restore")
 _UNKNOWN_OUTCOME = "the log was restored from a backup that does not have the outcome"
+_NAMES_MAX = 5
 
 
-def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
+def restore(
+    backup: Path, root: Path, end_containers: Callable[[Collection[str]], None], *, force: bool
+) -> Iterator[str]:
     """Replace the log in a data root, which the caller has locked, by a backup.
 
     Args:
         backup: A folder from `replay backup`.
         root: The data root.
+        end_containers: Kills the containers with these ids, and waits for their end.
         force: Restore even if there are containers that the backup does not know, or runs that it does not know.
 
     Yields:
         Lines for the administrator.
 
     Raises:
-        ConfigError: The backup cannot be used.
+        ConfigError: The backup cannot be used, or the files of newer containers cannot be set aside.
         OSError: Copying has failed.
     """
     if not is_file(backup / "events.db") or root.resolve().is_relative_to(backup.resolve()):
@@ -61,38 +77,33 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     with temporary_folder(root, "restoring-") as scratch:
         staged = Path(scratch, "log")
         _copy_log(backup, staged)
-        containers = Containers()
-        images = Images()
-        kept = KeptObjects()
-        volumes = Volumes()
-        snapshots = Snapshots()
-        if problem := salvage(staged, [containers, images, kept, volumes, snapshots], "").problem:
+        views, earlier = _empty_views()
+        projections = [earlier, *(view for view in views.all() if view is not views.events)]
+        if problem := salvage(staged, projections, "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
-        present = Containers()
-        salvaged = salvage(root, [present], "")
+        present_views, present = _empty_views()
+        salvaged = salvage(root, [present, present_views.volumes], "")
         is_present_intact = salvaged.position > 0 and not salvaged.problem
-        newer = _newer_folders(root, containers, kept, present if is_present_intact else None)
+        newer = _newer_folders(root, views.containers, views.kept, present if is_present_intact else None)
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
-        if newer and not force:
-            raise ConfigError(
-                f"the backup does not contain the containers {ids}. The next start would kill and forget them, and "
-                "delete newer images. With --force, the containers' files stay in the data root"
-            )
-        restarted = ", ".join(_started_since(containers, present))
-        if restarted and not force:
-            raise ConfigError(
-                f"the next start would kill the containers that were started since the backup: {restarted}. "
-                "Start the engine and stop them first, or add --force"
-            )
-        ended = trio.run(_record_stop, staged, root)
-        undone = [path for path in newer if kept.of_container(path.name)]
-        unfinished = [state for state in snapshots if state.status in (SnapshotStatus.COPYING, SnapshotStatus.HOLDING)]
-        for path in (*undone, *(path for state in unfinished for path in _folders_of(root, state))):
-            _disown(path)
-        set_aside = _replace_log(root, staged)
+        restarted = ", ".join(_started_since(views.containers, present))
+        if not force:
+            _refuse_losses(ids, restarted)
+        held = list(overtaken(views, earlier, present))
+        ended = trio.run(_record_stop, staged, root, views, [state for state, _ in held])
+        end_containers({path.name for path in newer})
+        set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
+        places = _set_aside(newer, set_aside)
+        _disown_unfinished(root, views.snapshots)
+        _replace_log(root, staged, set_aside)
     yield f"Restored. The former log is in {set_aside}."
     if newer:
-        yield f"The files of {ids} stay in the folders containers and rootfs. `ishmaeld doctor` lists them."
+        yield f"The files of {ids} are in {' and '.join(map(str, places))}. Delete them when you no longer need them."
+    if (exposed := root / "containers" / f".{set_aside.name}") in places:
+        yield f"Versions up to 0.4 would delete {exposed}. Move it elsewhere before you start one."
+    yield from (_why_held(state, writers) for state, writers in held)
+    if not is_present_intact:
+        yield "The former log is damaged or missing, so changes of data by newer containers could not be checked."
     if restarted:
         yield f"The next start kills the containers that were started since the backup: {restarted}."
     if ended:
@@ -100,7 +111,73 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
-    yield from _lost_files(root, containers, images, volumes, snapshots)
+    yield from _lost_files(root, views.containers, views.images, views.volumes, views.snapshots)
+
+
+def _empty_views() -> tuple[Views, RunHistory]:
+    views = Views.empty(EventsFeed())
+    return views, RunHistory(views)
+
+
+def _refuse_losses(newer: str, restarted: str) -> None:
+    """Raise ConfigError if one of these lists of containers is not empty."""
+    if newer:
+        raise ConfigError(
+            f"the backup does not contain the containers {newer}. With --force, they are killed and forgotten, their "
+            "files are set aside, and the next start deletes newer images"
+        )
+    if restarted:
+        raise ConfigError(
+            f"the next start would kill the containers that were started since the backup: {restarted}. "
+            "Start the engine and stop them first, or add --force"
+        )
+
+
+def _why_held(state: ContainerState, writers: Sequence[str]) -> str:
+    line = f"{state.name} stays stopped, because its data may have been changed by {abridged(writers, _NAMES_MAX)}."
+    policy = state.host.restart_policy
+    if not has_policy(policy):
+        return line
+    flag = f"{policy.name}:{policy.maximum_retry_count}" if policy.maximum_retry_count else policy.name
+    return f"{line} When you start it, turn its restart policy on again: docker update --restart {flag} {state.name}"
+
+
+def _set_aside(folders: Sequence[Path], set_aside: Path) -> list[Path]:
+    """Move the folders of containers out of the engine's sight, and return the places in which they are.
+
+    Versions up to 0.4 delete the folder of a container that their log does not know, and all delete a removed one's.
+
+    Raises:
+        ConfigError: One cannot be moved. The others are back in their places then.
+    """
+    moved: dict[Path, Path] = {}
+    for folder in folders:
+        try:
+            moved[folder] = _rename_on_its_disk(folder, set_aside)
+        except OSError as error:
+            for source, target in moved.items():
+                target.rename(source)
+            raise ConfigError(
+                f"the log was not restored, because {folder} cannot be moved: {error.strerror}"
+            ) from error
+    for parent in {path.parent for pair in moved.items() for path in pair}:
+        sync_path(parent)
+    return sorted({path.parent for path in moved.values()})
+
+
+def _rename_on_its_disk(folder: Path, set_aside: Path) -> Path:
+    """Move a folder below `set_aside`, or from another disk into a hidden folder beside it. Return its new path."""
+
+    def move_into(parent: Path) -> Path:
+        parent.mkdir(0o700, exist_ok=True)
+        return folder.rename(parent / folder.name)
+
+    try:
+        return move_into(set_aside / folder.parent.name)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+    return move_into(folder.parent / f".{set_aside.name}")
 
 
 def _copy_log(backup: Path, staged: Path) -> None:
@@ -113,9 +190,8 @@ def _copy_log(backup: Path, staged: Path) -> None:
             shutil.copyfile(path, copy)
 
 
-def _replace_log(root: Path, staged: Path) -> Path:
-    """Move a log into the data root, and return the folder in which the former one is."""
-    set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
+def _replace_log(root: Path, staged: Path, set_aside: Path) -> None:
+    """Move a log into the data root, and the former one to `set_aside`."""
     keys = matching(root, "keys.db*")
     for path in keys:
         shutil.copy(path, set_aside)
@@ -131,7 +207,6 @@ def _replace_log(root: Path, staged: Path) -> Path:
         sync_path(shutil.move(path, root / "archive" / path.name))
     for path in (*matching(staged, "keys.db*"), *sorted(matching(staged, "events.db*"), reverse=True)):
         path.rename(root / path.name)
-    return set_aside
 
 
 def _folders_of(root: Path, snapshot: SnapshotState) -> list[Path]:
@@ -158,12 +233,14 @@ def _newer_folders(root: Path, containers: Containers, kept: KeptObjects, presen
     return unknown + [path for path in removed if present is None or present.get(path.name)]
 
 
-def _disown(folder: Path) -> None:
-    """Give the folder of a container or a snapshot an id that no log has, with the same short form.
+def _disown_unfinished(root: Path, snapshots: Snapshots) -> None:
+    """Give the folder of each snapshot that the backup has as unfinished an id that no log has.
 
-    The engine deletes the files of what its log has as removed or unfinished, but leaves unknown ones alone.
+    The engine would delete its files, but leaves unknown ones alone. The short form of the id stays the same.
     """
-    folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
+    unfinished = (state for state in snapshots if state.status in (SnapshotStatus.COPYING, SnapshotStatus.HOLDING))
+    for folder in [folder for state in unfinished for folder in _folders_of(root, state)]:
+        folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
 
 
 def _lost_files(
@@ -188,8 +265,14 @@ def _lost_files(
         yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(names)}"
 
 
-async def _record_stop(folder: Path, root: Path) -> list[str]:
+async def _record_stop(folder: Path, root: Path, views: Views, held: Sequence[ContainerState]) -> list[str]:
     """Record a stop in the copy, because that of a running engine's log would look like that of a crashed one.
+
+    Args:
+        folder: The copy.
+        root: The data root.
+        views: The projections of the copy.
+        held: The containers that must not start by themselves.
 
     Returns:
         The work in progress that was ended with it.
@@ -199,9 +282,34 @@ async def _record_stop(folder: Path, root: Path) -> list[str]:
         endings = list(_endings(log, root))
         for _, commands in endings:
             await log.execute(*commands, cause=_CAUSE)
+        for state in held:
+            await log.execute(*_holding_commands(state, views, clock.now_ns()), cause=_CAUSE)
         for engine_id in log.live(DAEMON):
             await log.execute(ReportDaemonStopped(engine_id=engine_id, at=clock.now_ns()), cause=_CAUSE)
     return [work for work, _ in endings]
+
+
+def _holding_commands(state: ContainerState, views: Views, now_ns: int) -> Iterator[Command]:
+    """Yield the commands after which no version of the engine starts a container by itself.
+
+    A stop is not enough, because `always` and `on-failure` start a stopped container at the engine's next start.
+    """
+    container_id = state.container_id
+    if state.status is Status.REMOVING:
+        return
+    if state.updating is not None:
+        yield ReportUpdateFailed(container_id=container_id, update=state.updates, error=_UNKNOWN_OUTCOME)
+    if has_policy(state.host.restart_policy):
+        yield UpdateContainer(
+            container_id=container_id, at=now_ns, resources=None, restart_policy=RestartPolicy(name="no")
+        )
+    if state.starting:
+        yield ReportStartFailed(
+            container_id=container_id, run=state.run, at=now_ns, error=_UNKNOWN_OUTCOME, exit_code=0
+        )
+        yield from transactions.release(state, views.networks.lookup)
+    elif not is_stopped(state):
+        yield StopContainer(container_id=container_id, at=now_ns, signal=SIGKILL, deadline=now_ns)
 
 
 def _endings(log: Application, root: Path) -> Iterator[tuple[str, list[Command]]]:

@@ -13,7 +13,7 @@ import os
 import resource
 import signal
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 from ipaddress import ip_address
@@ -27,6 +27,7 @@ from engine.aggregates.container.rules import check_cgroup_parent
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
+from engine.aggregates.values.ids import short
 from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.config import proxies, rootless
 from engine.config.authorization import names_containers
@@ -104,6 +105,7 @@ from engine.lib.entropy import SystemEntropy
 from engine.lib.errors import Rejected
 from engine.operations.refusals import Refusals
 from engine.planning.host_profile import HostProfile
+from engine.reactors.recovery.strays import kill_and_wait
 from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
@@ -322,6 +324,22 @@ async def check_supervisor(config: DaemonConfig) -> bool:
     """
     with explained():
         return await Connection(config.exec_root, config.data_root).check_version()
+
+
+async def end_containers(config: DaemonConfig, container_ids: Collection[str]) -> None:
+    """Kill containers without an engine, and wait for their end. The caller has locked the roots.
+
+    Raises:
+        ConfigError: One has not ended.
+    """
+    if not container_ids:
+        return
+    runtime = LinuxRuntime(config.exec_root, config.data_root)
+    with explained():
+        async with running_service(runtime.run):
+            survivors = await kill_and_wait(runtime, container_ids)
+    if survivors:
+        raise ConfigError(f"these containers were killed, but have not ended: {', '.join(map(short, survivors))}")
 
 
 async def teardown(config: DaemonConfig) -> None:

@@ -23,6 +23,7 @@ import trio
 from engine.aggregates.values.network.subnet import AddressPool, choose_subnet
 from engine.daemon.bootstrap import GRACE_S
 from scripts import package
+from tests.e2e.upgrades.releases import set_aside
 from tests.support.engine import COMMAND_S, ROOT, Engine, running_engine
 from tests.support.models.counter import CAUSE, Add, counters
 from tests.support.plugins.servers import exchange
@@ -314,8 +315,8 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     engine.cli("rmi", "gone")
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
     assert "KEY=1" in engine.out("start", "-a", "early")
-    (precious,) = engine.data_root.glob("rootfs/*/upper/precious")
-    outcomes = engine.post(f"/drift/repair?confirm={precious.parts[-3]}&confirm=dropped")
+    assert set_aside(engine, "*/upper/precious")
+    outcomes = engine.post("/drift/repair?confirm=dropped")
     assert {outcome["error"] for outcome in outcomes} == {""}
     assert "crashed" not in engine.replay("why").stdout
 
@@ -333,9 +334,9 @@ def test_a_restore_keeps_the_files_of_a_container_whose_removal_was_undone(engin
     assert done.returncode == 0, done.stderr
     engine.post("/undo/restore?name=removed")
     engine.forget()  # as when the time of the backup's records is over
-    (precious,) = engine.data_root.glob("rootfs/*/upper/undone")
-    assert f"The files of {precious.parts[-3][:12]} stay" in done.stdout
-    assert {outcome["error"] for outcome in engine.post(f"/drift/repair?confirm={precious.parts[-3]}")} == {""}
+    (precious,) = set_aside(engine, "*/upper/undone")
+    assert f"The files of {precious.parts[-3][:12]} are in" in done.stdout
+    assert engine.json("/drift") == []
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.upgrades.releases import set_aside
 from tests.support.engine import Engine, run_ishmaeld
 
 pytestmark = pytest.mark.slow
@@ -61,12 +62,12 @@ def test_a_start_without_the_log_leaves_images_and_keys_for_its_restore(engine: 
     engine.restart()
     refusal = engine.cli("volume", "create", check=False).stderr
 
-    restore(engine, tmp_path)
+    output = restore(engine, tmp_path)
     assert "KEY=1" in engine.out("start", "--attach", "app")
     assert "images or keys of an earlier log" in refusal
     engine.forget()
-    (precious,) = engine.data_root.glob("rootfs/*/upper/precious")
-    engine.post(f"/drift/repair?confirm={precious.parts[-3]}")
+    assert set_aside(engine, "*/upper/precious")
+    assert "could not be checked" in output
 
 
 def test_a_restore_refuses_to_kill_containers_that_were_started_since(engine: Engine, tmp_path: Path) -> None:
@@ -134,8 +135,7 @@ def test_a_rollback_is_not_repeated(engine: Engine, tmp_path: Path) -> None:
     assert "the rollback of app" in restore(engine, tmp_path)
     engine.cli("start", "app")  # A rollback in progress would refuse this.
     assert engine.out("exec", "app", "cat", "/data/rows") == "new"
-    (files,) = engine.data_root.glob(f"rootfs/{former_id[:12]}*")
-    engine.post(f"/drift/repair?confirm={files.name}")
+    assert set_aside(engine, former_id)
 
 
 def test_a_snapshot_without_files_is_reported_and_hinders_no_other(engine: Engine, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from tests.support.engine import ROOT
+from tests.support.engine import ROOT, Engine
 
 FORMER = os.environ.get("ISHMAEL_FORMER", "")
 """The last release, or ""."""
@@ -23,3 +23,9 @@ def other_build(folder: Path) -> Path:
     with (folder / "engine/drivers/linux/supervisor/loop.py").open("a") as source:
         source.write("# another build\n")
     return folder
+
+
+def set_aside(engine: Engine, pattern: str, folder: str = "rootfs") -> list[Path]:
+    """Return the matching paths among those that `ishmaeld restore` has moved out of a folder of the data root."""
+    places = (f"before-restore-*/{folder}", f"{folder}/.before-restore-*")
+    return [path for place in places for path in engine.data_root.glob(f"{place}/{pattern}")]

@@ -1,0 +1,101 @@
+"""The section "Go back" of docs/guides/upgrade.md: a restored log loses no file, and starts nothing on newer data."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.upgrades.releases import FORMER, OLDER, set_aside
+from tests.support.engine import ROOT, Engine, run_ishmaeld
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+RELEASES = [Path(source).resolve() for source in (FORMER, OLDER) if source] or [ROOT]
+SLEEP = ("--init", "busybox", "sleep", "10000")
+
+
+@pytest.fixture
+def engine() -> Iterator[Engine]:
+    with contextlib.closing(Engine("--live-restore")) as engine:
+        yield engine
+
+
+def running(engine: Engine) -> set[str]:
+    return set(engine.out("ps", "--format={{.Names}}").split())
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_going_back_keeps_newer_files_and_holds_older_containers(engine: Engine, release: Path, tmp_path: Path) -> None:
+    backup, folder = tmp_path / "backup", tmp_path / "site"
+    engine.source = release
+    engine.start()
+    engine.load_busybox()
+    engine.cli("run", "--rm", "-v", "pages:/data", "busybox", "true")
+    mounts = {"db": "rows:/data", "site": f"{folder}/html:/data:ro", "web": "pages:/data", "cache": "rows:/data"}
+    for name, mount in mounts.items():
+        engine.cli("run", "-d", "--name", name, "--restart=always", "-v", mount, *SLEEP)
+    assert engine.replay("backup", "--keys", str(backup)).returncode == 0
+
+    engine.source = ROOT
+    engine.restart()
+    engine.cli("rm", "-f", "db")
+    engine.cli("stop", "site", "web")
+    engine.cli("run", "--rm", "--name=migration", "-v", f"{folder}:/data", "busybox", "true")
+    options = ("--name=db2", "-v", "rows:/data", "-v", "pages:/pages:ro", "-v", "new:/new")
+    engine.cli("run", "-d", *options, "busybox", "sh", "-c", "echo said; touch /precious /new/file; exec sleep 10000")
+    newer = engine.json("/containers/db2/json")
+    engine.wait_for((engine.data_root / "volumes/new/_data/file").exists)
+    engine.cli("pause", "db2")
+    engine.stop()
+
+    done = run_ishmaeld("restore", "--force", str(backup), *engine.arguments)
+    assert done.returncode == 0, done.stderr
+    assert not Path(f"/proc/{newer['State']['Pid']}").exists()
+    engine.source = release
+    engine.start()
+    engine.restart()
+
+    engine.wait_for(lambda: running(engine) >= {"web", "cache"})
+    assert running(engine) == {"web", "cache"}, "one shares only what db2 could read, and the other has never stopped"
+    assert "db stays stopped, because its data may have been changed by db2." in done.stdout
+    assert "site stays stopped, because its data may have been changed by migration." in done.stdout
+    assert "docker update --restart always db" in done.stdout
+    assert set_aside(engine, f"{newer['Id']}/upper/precious")
+    (log,) = set_aside(engine, f"{newer['Id']}/*-json.log", "containers")
+    assert "said" in log.read_text()
+    assert (engine.data_root / "volumes/new/_data/file").exists()
+    engine.cli("start", "db")
+    assert "Traceback" not in engine.log.read_text()
+
+
+def test_files_stay_on_their_disk_and_a_failed_move_changes_nothing(engine: Engine, tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    engine.start()
+    engine.load_busybox()
+    assert engine.replay("backup", str(backup)).returncode == 0
+    engine.cli("run", "--name=late", "busybox", "touch", "/precious")
+    layer = engine.data_root / "rootfs" / engine.json("/containers/late/json")["Id"]
+    engine.stop()
+
+    with bound_to_itself(layer):
+        refused = run_ishmaeld("restore", "--force", str(backup), *engine.arguments)
+    assert (refused.returncode, f"{layer} cannot be moved" in refused.stderr) == (1, True), refused.stderr
+    assert (engine.data_root / "containers" / layer.name).exists()
+
+    with bound_to_itself(layer.parent):
+        done = run_ishmaeld("restore", "--force", str(backup), *engine.arguments)
+    assert done.returncode == 0, done.stderr
+    assert list(layer.parent.glob(f".before-restore-*/{layer.name}/upper/precious"))
+
+
+@contextlib.contextmanager
+def bound_to_itself(folder: Path) -> Iterator[None]:
+    subprocess.run(["mount", "--bind", folder, folder], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", folder], check=True)
