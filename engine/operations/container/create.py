@@ -114,7 +114,7 @@ class ContainerCreator:
         self, container_id: ContainerID, name: str, request: Request, options: CreateOptions, cause: Cause
     ) -> CreatedContainer:
         store = self._store
-        facts = await self._mounts.with_plugins(self._settings.facts, request.host, cause)
+        facts, volume_warnings = await self._mounts.with_plugins(self._settings.facts, request.host, cause)
         facts = await self._with_log_plugin(facts, request.host)
         planner = ContainerPlanner(
             store.views, self._settings.config, facts, hostname=socket.gethostname(), new_name=store.entropy.hex_id
@@ -138,7 +138,7 @@ class ContainerCreator:
         command = await self._with_encrypted_secrets(command, plan.env)
         await self._append(command, facts, cause)
         await self._mounts.prepare_volumes(command)
-        return CreatedContainer(id=container_id, warnings=(*warnings, *plan.warnings))
+        return CreatedContainer(id=container_id, warnings=(*warnings, *volume_warnings, *plan.warnings))
 
     async def _with_log_plugin(self, facts: RuleFacts, host: HostConfig) -> RuleFacts:
         """Return the facts with the container's log driver, if that is a plugin."""

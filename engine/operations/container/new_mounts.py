@@ -38,8 +38,8 @@ class NewMounts:
         self._plugins = plugins
         self._snapshots = snapshots
 
-    async def with_plugins(self, facts: RuleFacts, host: HostConfig, cause: Cause) -> RuleFacts:
-        """Return the facts with the volume plugins that a container names.
+    async def with_plugins(self, facts: RuleFacts, host: HostConfig, cause: Cause) -> tuple[RuleFacts, list[str]]:
+        """Return the facts with the volume plugins that a container names, and warnings.
 
         Volumes that it names and that only a plugin has enter the log.
         """
@@ -47,9 +47,10 @@ class NewMounts:
         drivers = [mount.volume_options.driver_config for mount in mounts if mount.volume_options is not None]
         driver_names = [host.volume_driver, *(driver.name for driver in drivers if driver)]
         facts = await self._plugins.with_drivers(facts, driver_names)
+        warnings = []
         for name in (*(mount.source for mount in mounts), *(bind.partition(":")[0] for bind in host.binds or ())):
-            await self._plugins.adopt(name, cause)
-        return facts
+            warnings += await self._plugins.adopt(name, cause)
+        return facts, warnings
 
     async def create_in_plugins(self, command: CreateContainer, facts: RuleFacts) -> Sequence[CreateVolume]:
         """Have plugins create their new volumes, and return the commands for all volumes of the container."""

@@ -78,7 +78,8 @@ class VolumeOperations:
 
     async def find_in_plugins(self, name: str) -> VolumeState | None:
         """Return a volume that a plugin has and the log has not."""
-        return await self._plugins.find(name)
+        volume, _ = await self._plugins.find(name)
+        return volume
 
     async def list_in_plugins(self) -> tuple[list[VolumeState], list[str]]:
         """Return all volumes that only plugins have, and a warning for each plugin that failed."""

@@ -7,6 +7,7 @@ use. A new volume is created in the plugin before its event, so a crash in betwe
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -20,6 +21,8 @@ from engine.drivers.interfaces.plugins import VOLUME, Answer, Plugins, VolumeAns
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError
+
+logger = logging.getLogger("ishmael.plugins")
 
 
 class PluginVolumes:
@@ -59,18 +62,22 @@ class PluginVolumes:
             except DriverError as error:
                 raise DriverError("create volume", f"create {command.name}: {error.message}") from error
 
-    async def find(self, name: str) -> VolumeState | None:
-        """Return a volume that a plugin has and the log has not.
+    async def find(self, name: str) -> tuple[VolumeState | None, list[str]]:
+        """Return a volume that a plugin has and the log has not, and a warning for each plugin that does not answer.
 
-        Raises:
-            DriverError: A plugin does not listen.
+        As in moby, such a plugin is skipped. Otherwise it would fail requests for volumes that are not its own.
         """
+        warnings: list[str] = []
         if not RESTRICTED_NAME.fullmatch(name) or self._store.views.volumes.get(name) is not None:
-            return None
+            return None, warnings
         for plugin in await self._plugins.available(VOLUME):
-            if await self._has(plugin, name):
-                return _unrecorded_volume(name, plugin)
-        return None
+            try:
+                if await self._has(plugin, name):
+                    return _unrecorded_volume(name, plugin), []
+            except DriverError as error:
+                warnings.append(f"the volume plugin {plugin} does not answer, and is assumed not to have {name}")
+                logger.warning("%s: %s", warnings[-1], error.message)
+        return None, warnings
 
     async def _has(self, plugin: str, name: str) -> bool:
         try:
@@ -81,9 +88,9 @@ class PluginVolumes:
             return False
         return answer.volume is not None
 
-    async def adopt(self, name: str, cause: Cause) -> None:
-        """Record the volume that `find` returns, if there is one."""
-        volume = await self.find(name)
+    async def adopt(self, name: str, cause: Cause) -> list[str]:
+        """Record the volume that `find` returns, if there is one, and return its warnings."""
+        volume, warnings = await self.find(name)
         if volume is not None:
             command = CreateVolume(
                 name=volume.name,
@@ -95,6 +102,7 @@ class PluginVolumes:
                 mount_options=volume.mount_options,
             )
             await self._store.log.execute(command, cause=cause)
+        return warnings
 
     async def list_all(self) -> tuple[list[VolumeState], list[str]]:
         """Return all volumes that only plugins have, and a warning for each plugin that failed."""

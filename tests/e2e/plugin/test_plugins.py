@@ -124,6 +124,23 @@ def test_a_volume_that_its_plugin_has_already_is_not_created_again(engine: Engin
     assert engine.out("run", "--rm", "-v", "shared:/data", "busybox", "ls", "/data") == "of-another-host"
 
 
+@pytest.mark.slow
+def test_a_dead_volume_plugin_fails_only_its_own_volumes(engine: Engine, sockets: Path) -> None:
+    stub = Stub("VolumeDriver", Get=lambda _: {"Err": "no"}, Create=lambda _: {}, Remove=lambda _: {})
+    with stub.serving(sockets / "dying.sock"):
+        engine.cli("volume", "create", "-d", "dying", "remote")
+    (sockets / "dying.sock").touch()  # A killed plugin leaves its socket's file.
+    try:
+        done = engine.cli("run", "--rm", "-v", "new:/data", "busybox", "true")
+        assert "WARNING: the volume plugin dying does not answer" in done.stderr
+        assert engine.json("/volumes/new")["Driver"] == "local"
+        assert "dying" in refusal(engine, "run", "--rm", "-v", "remote:/data", "busybox", "true")
+    finally:
+        (sockets / "dying.sock").unlink()
+    with stub.serving(sockets / "dying.sock"):
+        clear(engine)
+
+
 def test_concurrent_requests_create_a_plugins_volume_once(engine: Engine, nas: Stub) -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: engine.post("/volumes/create", {"Name": "data", "Driver": "nas"}), range(8)))
