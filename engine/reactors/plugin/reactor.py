@@ -36,7 +36,6 @@ from engine.reactors.plugin.drivers import PluginDrivers
 from engine.reactors.plugin.process import PluginProcess
 
 logger = logging.getLogger("ishmael.plugins")
-_UNSUPPORTED = frozenset({"secretprovider"})
 
 
 class PluginReactor:
@@ -275,8 +274,6 @@ class PluginReactor:
             state = self.find(name_or_id)
             command = p.EnablePlugin(plugin_id=state.plugin_id)
             p.decide(state, command)
-            if (kinds := state.release.config.kinds) and kinds <= _UNSUPPORTED:
-                raise Rejected(Reason.NOT_IMPLEMENTED, f"plugins of the kind {min(kinds)} are not implemented")
             await self._enforcer.check_plugin(state)
             process = self._new_process(state)
             try:

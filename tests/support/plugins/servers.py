@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import shutil
 import socket
 import socketserver
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.engine import COMMAND_S, Engine
+from tests.support.plugins import relay
 
 
 class Stub:
@@ -67,6 +70,33 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_OPTIONS(self) -> None:
         self.do_POST()
+
+
+@contextlib.contextmanager
+def managed(engine: Engine, name: str, kind: str, stub: Stub) -> Iterator[None]:
+    """Enable a managed plugin during the block. It runs with the host's Python, and `stub` gives its answers."""
+    with tempfile.TemporaryDirectory() as folder, stub.serving(Path(folder, "plugin.sock")):
+        rootfs = Path(folder, "source/rootfs")
+        rootfs.mkdir(parents=True)
+        for link in ("lib", "lib64"):
+            (rootfs / link).symlink_to(f"usr/{link}")
+        shutil.copy(relay.__file__, rootfs)
+        binds = {"/usr": "/usr", "/stub": folder}
+        config = {
+            "entrypoint": ["/usr/bin/python3", "-S", "/relay.py"],
+            "interface": {"socket": "relay.sock", "types": [f"docker.{kind}/1.0"]},
+            "mounts": [
+                {"source": source, "destination": destination, "type": "bind", "options": ["rbind", "ro"]}
+                for destination, source in binds.items()
+            ],
+        }
+        (rootfs.parent / "config.json").write_text(json.dumps(config))
+        engine.cli("plugin", "create", name, str(rootfs.parent))
+        try:
+            engine.cli("plugin", "enable", name)
+            yield
+        finally:
+            engine.cli("plugin", "rm", "--force", name)
 
 
 def socket_beside(engine: Engine) -> socket.socket:
