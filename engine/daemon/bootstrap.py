@@ -152,7 +152,8 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
     async with AsyncExitStack() as stack:
         signals = stack.enter_context(trio.open_signal_receiver(*SIGNALS))
-        await stack.enter_async_context(_lock_roots(config, id_map))
+        with explained():
+            await stack.enter_async_context(_lock_roots(config, id_map))
         metrics = stack.enter_context(metrics_listeners(config))
         _prepare_cgroups(config)
         sockets = open_listeners(config.hosts, group=config.group)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.plugins.changing_host import changing_host
 from tests.support.clients.buildx import install_buildx
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import Engine, run_ishmaeld, running_engine
 from tests.support.servers.guest import GuestEngine
 
 LIMIT = "/proc/sys/user/max_{}_namespaces"
@@ -61,6 +61,17 @@ def test_a_missing_namespace_type_is_reported_with_a_remedy(
     with without_namespaces(guest, kind):
         assert f"{feature}: no space left on device: {RAISE_LIMIT}" in refusal(guest, option)
     guest.cli("run", "--rm", option, "busybox", "true")
+
+
+@pytest.mark.slow
+def test_a_read_only_data_root_is_reported_in_one_line() -> None:
+    with contextlib.closing(Engine()) as engine:
+        engine.start()
+        engine.stop()
+        read_only = ("unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', str(engine.data_root))
+        done = run_ishmaeld(*engine.arguments, prefix=("nsenter", f"--net=/run/netns/{engine.name}", *read_only))
+    assert (done.returncode, "Traceback" in done.stderr) == (1, False), done.stderr
+    assert done.stderr.endswith(f"{engine.data_root}/lock: read-only file system\n")
 
 
 def test_read_only_sysctls_are_reported_with_a_remedy(guest: GuestEngine) -> None:
