@@ -7,20 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from scripts.outline import outline
+from scripts.reference.actions import extensions, normalized, specified_requests
 from tests.support.project.pages import ROOT, SOURCE_FOLDERS, SOURCE_PATH, pages
 
 DECISIONS = ROOT / "docs/internals/decisions"
-OTHER_DOCKER_ROUTES = {
-    "GET /containers/*/checkpoints",
-    "POST /containers/*/checkpoints",
-    "DELETE /containers/*/checkpoints/*",
-    "GET /images/*/attestations",
-    "GET /networks/",
-    "POST /build/cancel",
-    "POST /grpc",
-}
-"""dockerd serves these, but the specification of API 1.53 does not have them."""
 
 
 def test_the_site_builds_without_dead_links_or_unlisted_pages(tmp_path: Path) -> None:
@@ -70,15 +60,6 @@ def test_every_promise_names_tests_that_exist() -> None:
 
 
 def test_the_page_of_extensions_lists_the_routes_that_docker_lacks() -> None:
-    def normalized(request: str) -> str:
-        return re.sub(r"<[^>]*>|\{[^}]*\}|(?<=/)[A-Z]+\b", "*", request)
-
-    served = {
-        normalized(f"{method} {rule.rule}")
-        for rule in outline().url_map.iter_rules()
-        for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}
-    }
-    specified = set(map(normalized, (ROOT / "tests/unit/api/paths-v1.53.txt").read_text().splitlines()))
     page = (ROOT / "docs/reference/api-extensions.md").read_text()
     listed = set(map(normalized, re.findall(r"`([A-Z]+ /[^`?]+)", page)))
-    assert listed - specified == served - specified - OTHER_DOCKER_ROUTES
+    assert listed - specified_requests() == set(map(normalized, extensions()))
