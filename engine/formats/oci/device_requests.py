@@ -33,7 +33,7 @@ class _Driver(msgspec.Struct, frozen=True):
     Attributes:
         kind: The kind of its CDI devices, or "".
         program: The program that it uses for GPUs that CDI does not know, or "".
-        capabilities: Those for which it is chosen if a request names no driver.
+        capabilities: The capabilities for which it is chosen if a request names no driver.
     """
 
     kind: str = ""

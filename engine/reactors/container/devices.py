@@ -32,7 +32,7 @@ class ContainerDevices:
 
         Args:
             state: The container.
-            edits: Those of its device requests. CDI lets a later node replace an earlier one, and any other device.
+            edits: The edits of its device requests. A later CDI node replaces an earlier one, and any other device.
             user: The host's uid and gid of the container's user.
         """
         by_path = {node.path: node for node in edits.device_nodes}

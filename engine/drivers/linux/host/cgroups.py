@@ -44,7 +44,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
         controllers: The controllers that can limit containers.
         memory_swap: Swap can be limited.
         block_weight: The file for block I/O weights; "" if there is none.
-        capabilities: Those that the engine has, and so can give to containers, as a bit mask.
+        capabilities: A bit mask of the capabilities that the engine has, and so can give to containers.
     """
 
     version: int
