@@ -63,12 +63,6 @@ async def test_a_supervisor_from_before_0_3_is_not_taken_over(
     assert await port.runtime.list() == before
 
 
-async def test_an_extension_that_the_supervisor_would_ignore_is_refused(port: RuntimeFixture) -> None:
-    await port.runtime._require_extension("idmap")
-    with pytest.raises(DriverError, match="teleport needs a newer supervisor"):
-        await port.runtime._require_extension("teleport")
-
-
 async def test_a_spare_supervisor_of_another_build_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class ReplacedError(Exception):
         pass

@@ -331,18 +331,6 @@ class LinuxRuntime:
             fds = _valid_fds(gate_fd, launch.sources_fd, launch.netns_fd, log_fd)
             return await self._connection.request(messages.START, request, fds)
 
-    async def _require_extension(self, name: str) -> None:
-        """Raise DriverError if the supervisor is from before an upgrade, and would ignore a part of the plan.
-
-        Only extensions that are not in `connection.REQUIRED_EXTENSIONS` need this.
-        """
-        if name not in (await self._connection.request(messages.HELLO, {})).get("extensions", ()):
-            message = (
-                f"{name} needs a newer supervisor than the one that has been running since before the upgrade: "
-                "run `ishmaeld finish-upgrade`"
-            )
-            raise DriverError("start", message, kind=ErrorKind.CONFLICT)
-
     async def _start_external(self, launch: Launch) -> int:
         # runc refuses a link in the path of a root, and /var/run is one.
         exec_root = os.path.realpath(self._exec_root)  # noqa: ASYNC240 - on a tmpfs
