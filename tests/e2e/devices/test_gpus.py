@@ -121,7 +121,7 @@ def test_runc_gets_a_configuration_that_is_valid_by_the_schema(host: DeviceHost,
     host.install(HOOK_NAME, HOOK)
     options = (
         "--runtime=recording --ulimit=core=-1 -m=64m --memory-swap=-1 --pids-limit=-1 --cpus=1 --read-only --tty "
-        "-v /srv/data:/data:ro --tmpfs=/t --device=/dev/dri --sysctl=kernel.shmmax=1000"
+        "-v /srv/data:/data:ro,rslave --tmpfs=/t --device=/dev/dri --sysctl=kernel.shmmax=1000"
     )
     flags = (f"--add-runtime=recording={runc.path}", f"--cdi-spec-dir={CDI_FOLDER}")
     with running_engine(*flags, enter_host=host.enter) as engine:

@@ -223,6 +223,8 @@ def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs
         "process": _external_process(spec["process"], launch.stdio, facts),
         "linux": {**linux, "cgroupsPath": cgroups_path if scope_of(cgroups_path) else path, "namespaces": namespaces},
     }
+    if linux.get("rootfsPropagation") == "rslave":  # OCI knows only this name. All the runtime's mounts are slaves.
+        config["linux"]["rootfsPropagation"] = "slave"
     if linux.get("seccomp"):
         config["linux"]["seccomp"] = for_libseccomp(linux["seccomp"])
     if not facts.has_cgroups:
