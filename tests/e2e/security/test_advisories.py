@@ -159,6 +159,7 @@ async def test_a_file_action_removes_nothing_of_the_host(engine: Engine, tmp_pat
     assert attempt(engine, "echo", "well") == "well\n"
 
 
+@pytest.mark.runc_since("1.3")
 def test_an_image_cannot_turn_a_numeric_user_into_root(engine: Engine) -> None:
     """CVE-2016-3697, CVE-2026-46680: users and groups that are named like numbers."""
     names = {"etc/passwd": b"1000:x:0:0::/:/bin/sh\n", "etc/group": b"1000:x:0:\n2000:x:0:\n"}

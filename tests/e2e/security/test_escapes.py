@@ -24,6 +24,7 @@ from tests.support.security.escapes import attempt, entry, layer, load, printed
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
+OWN_PROTECTION = pytest.mark.native_runtime("its checks of /dev, /proc, /sys and the supervisor's program")
 """Allows dynamic programs of the host to run in a busybox container."""
 
 
@@ -66,6 +67,7 @@ def test_a_working_directory_that_is_a_link_stays_inside(engine: Engine, tmp_pat
     engine.cli("rmi", "linked")
 
 
+@OWN_PROTECTION
 def test_the_interpreter_of_the_supervisor_can_not_be_written(engine: Engine) -> None:
     """CVE-2019-5736: /proc/self/exe as the program is the engine's interpreter. It must be read-only, regardless of the
     container's privileges. A running file is busy, so the test tries a change that is allowed for busy files."""
@@ -96,6 +98,7 @@ def test_a_starting_exec_exposes_neither_its_binary_nor_its_descriptors(engine: 
     assert str(engine.root) not in seen
 
 
+@OWN_PROTECTION
 def test_a_console_that_is_a_link_is_refused(engine: Engine) -> None:
     """CVE-2025-52565: /dev/console as a symbolic link to a masked file."""
     engine.cli("run", "--rm", "-v", "devices:/d", "busybox", "ln", "-s", "/proc/version", "/d/console")
@@ -105,6 +108,7 @@ def test_a_console_that_is_a_link_is_refused(engine: Engine) -> None:
     assert "/dev/console is a symbolic link" in done.stderr
 
 
+@OWN_PROTECTION
 def test_a_symlink_at_dev_changes_no_bind_mount(engine: Engine, tmp_path: Path) -> None:
     """CVE-2026-41579: the start replaces `null` in /dev, also for a container that could not write there itself."""
     (tmp_path / "null").write_text("of the host")
@@ -134,6 +138,7 @@ def test_replacing_dev_null_does_not_unmask_paths(engine: Engine) -> None:
             assert output is None or set(output.split()) == {"0"}
 
 
+@OWN_PROTECTION
 def test_no_other_file_system_can_be_mounted_over_proc(engine: Engine, tmp_path: Path) -> None:
     """CVE-2019-16884, CVE-2019-19921, CVE-2025-52881: no other file system may replace procfs or one of its files."""
     for place in ("/proc", "/proc/sys", "/proc/self/attr", "/proc/version"):
@@ -306,6 +311,7 @@ def test_setuid_programs_of_a_volume_gain_no_privileges_with_no_new_privileges(e
     assert engine.out(*run, "busybox", "/t/id", "-u") == "0"
 
 
+@OWN_PROTECTION
 def test_no_release_agent_can_be_set(engine: Engine) -> None:
     """CVE-2022-0492: neither with the existing cgroup mounts nor with new ones."""
     script = (

@@ -18,7 +18,7 @@ from tests.support.engine import Engine, running_engine
 from tests.support.processes import everybody
 from tests.support.servers.registry import tool
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.native_runtime("a start that other processes cannot watch")]
 TIMES = sample_size(40, short=12)
 """The number of processes that enter while one watches; `make trial NAME=races PART=execs` uses thousands."""
 WATCHERS = {

@@ -436,6 +436,7 @@ def test_a_folder_of_root_is_mapped_only_for_reading(engine: Engine, project: Pa
     assert os.listdir(project) == []
 
 
+@pytest.mark.native_runtime("idmap")
 def test_no_mount_below_a_mapped_folder_of_root_is_writable(engine: Engine, tmp_path: Path) -> None:
     """Before API 1.44, and on request, a read-only bind leaves the mounts below it writable."""
     with mounted(engine, "tmpfs", tmp_path / "below") as below:
