@@ -88,7 +88,7 @@ def restore(
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
         restarted = ", ".join(_started_since(views.containers, present))
         if not force:
-            _refuse_losses(ids, restarted)
+            _refuse_losses(_described({path.name for path in newer}, present), restarted)
         held = list(overtaken(views, earlier, present))
         ended = trio.run(_record_stop, staged, root, views, [state for state, _ in held])
         end_containers({path.name for path in newer})
@@ -119,18 +119,28 @@ def _empty_views() -> tuple[Views, RunHistory]:
     return views, RunHistory(views)
 
 
+def _described(container_ids: Collection[str], present: Containers) -> str:
+    """List containers by name. Only their ids are known of those that were removed, or that a damaged log lacks."""
+    names = sorted(state.name for container_id in container_ids if (state := present.get(container_id)))
+    others = sorted(container_id[:12] for container_id in container_ids if not present.get(container_id))
+    return ", ".join((*names, *(f"{short_id} (removed or unknown)" for short_id in others)))
+
+
 def _refuse_losses(newer: str, restarted: str) -> None:
     """Raise ConfigError if one of these lists of containers is not empty."""
+    losses = []
     if newer:
-        raise ConfigError(
+        losses.append(
             f"the backup does not contain the containers {newer}. With --force, they are killed and forgotten, their "
             "files are set aside, and the next start deletes newer images"
         )
     if restarted:
-        raise ConfigError(
+        losses.append(
             f"the next start would kill the containers that were started since the backup: {restarted}. "
             "Start the engine and stop them first, or add --force"
         )
+    if losses:
+        raise ConfigError(". Also, ".join(losses))
 
 
 def _why_held(state: ContainerState, writers: Sequence[str]) -> str:

@@ -309,7 +309,7 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     refused, done = (run(engine.command("restore", str(tmp_path), *more)) for more in ((), ("--force",)))
     engine.start()
     assert (refused.returncode, done.returncode) == (1, 0), done.stderr
-    assert "does not contain the containers" in refused.stderr
+    assert "does not contain the containers late. " in refused.stderr
     assert "have no files: dropped. " in done.stdout
     assert done.stdout.endswith("build them again: docker.io/library/gone:latest\n")
     engine.cli("rmi", "gone")
