@@ -46,6 +46,7 @@ def _finish(client: httpx.Client, *, dry_run: bool, force: bool) -> None:
     if status["Outdated"] and not status["Replacing"]:
         plan = _document(client.post("/supervisor/replace", params={"dry-run": True}))
         _print_plan(plan)
+        print("Afterwards, going back to version 0.5.0 or earlier needs the backup of the log.")
         if dry_run:
             return
         if not force:
@@ -54,7 +55,8 @@ def _finish(client: httpx.Client, *, dry_run: bool, force: bool) -> None:
         named = plan
         plan = _document(client.post("/supervisor/replace", params={"force": True} if force else {"accept": accepted}))
         _print_notes([fate for fate in plan if fate not in named])
-        print("The engine is stopping the containers. It continues if this command is interrupted.", flush=True)
+        print("The engine is stopping the containers, and answers no request until they have stopped.")
+        print("It continues if this command is interrupted.", flush=True)
     if _wait_for_end(client)["Outdated"]:
         raise ConfigError("The old supervisor stays, because a container has not stopped. See the engine's log.")
     print("The supervisor is up to date.", flush=True)

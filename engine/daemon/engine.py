@@ -447,6 +447,8 @@ class Engine:
 
         If a container cannot be stopped, the supervisor stays, because only it can report that container's exit.
         """
+        running = sorted(state.name for state in self.store.views.containers if state.alive)
+        logger.info("replacing the supervisor; requests wait until these have stopped: %s", checks.listed(running))
         await self.stop_containers()
         survivors = tuple(sorted(state.name for state in self.store.views.containers if state.alive or state.starting))
         if survivors:
