@@ -89,6 +89,14 @@ async def test_exec_and_signals_work_and_bundles_are_deleted(port: RuntimeFixtur
             await trio.sleep(0.02)
 
 
+async def test_the_error_of_an_exec_does_not_repeat_itself(port: RuntimeFixture, binary: str) -> None:
+    launch = port.launch("sleep", "60", runtime=binary)
+    await port.runtime.start(launch)
+    with pytest.raises(DriverError, match=r"^OCI runtime exec failed: .*not found") as caught:
+        await port.runtime.execute(port.exec_of(launch, "nosuchcmd"))
+    assert caught.value.message.count("unable to start") <= 1
+
+
 async def test_a_container_can_have_a_terminal(port: RuntimeFixture, binary: str) -> None:
     launch = port.launch("sh", "-c", "tty", stdio=Stdio(tty=True), runtime=binary)
     await port.run(launch)

@@ -14,7 +14,9 @@ from engine.lib.errors import DriverError, ErrorKind
 CREATE_PREFIX = "failed to create task for container: OCI runtime create failed: "
 """Docker's message also names containerd's shim and runc, which are not involved here."""
 START_PREFIX = CREATE_PREFIX + "unable to start container process: "
-EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
+_RUNC_EXEC_PREFIX = "exec failed: unable to start container process: "
+"""runc writes this part itself."""
+EXEC_PREFIX = "OCI runtime exec failed: " + _RUNC_EXEC_PREFIX
 _ERRORS_OF_SHARES = (errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ETIMEDOUT, errno.EIO)
 _ERRORS_OF_SYSTEMD = ("unable to start unit", "unable to set unit properties", "timeout waiting for systemd")
 """How runc reports a failed request to systemd. It gives no error number."""
@@ -29,6 +31,7 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
     code = failure.exit_code
     if text.startswith("runtime log: "):
         text = last_runtime_error(text.removeprefix("runtime log: "))
+        prefix = prefix.removesuffix(_RUNC_EXEC_PREFIX)
     lower = text.lower()
     if "executable file not found" in lower or "no such file or directory" in lower:
         code = 127
