@@ -33,11 +33,11 @@ def with_free_subnets(selection: Selection, space: AddressSpace) -> Selection:
         if settings in fixed:
             continue
         pools = settings.pools
-        if any(overlap(pool.subnet, subnet) for pool in pools for subnet in in_use):
+        if taken := next((pool.subnet for pool in pools for subnet in in_use if overlap(pool.subnet, subnet)), ""):
             pools = _other_pools(settings, replace(space, networks=(*in_use, *wanted)))
             moved = replace(network, settings=replace(settings, pools=pools))
             records[index] = replace(records[index], removed=replace(removed, network=moved))
-            notes.append(f"{removed} gets {_subnets(pools)}, because {_subnets(settings.pools)} is in use")
+            notes.append(f"{removed} gets {_subnets(pools)}, because {taken} is in use")
         in_use += [pool.subnet for pool in pools]
     return replace(selection, records=tuple(records), notes=tuple(notes))
 
