@@ -26,7 +26,7 @@ from engine.aggregates.values.container.security import (
     security_option,
 )
 from engine.aggregates.values.container.selinux import SecurityLabels
-from engine.aggregates.values.container.sysctls import dotted
+from engine.aggregates.values.container.sysctls import NETWORK_SYSCTL, dotted
 from engine.formats.oci import cdi, id_mappings, resources, seccomp, user_namespace
 from engine.formats.oci.resources import DeviceNode
 from engine.lib.errors import Reason, Rejected
@@ -377,13 +377,19 @@ def rootfs_propagation(mounts: Sequence[MountPoint]) -> str:
 def sysctls(inputs: SpecInput) -> dict[str, str]:
     """Return the sysctls. The domain name is one, as in moby: older runtimes ignore the spec's newer field for it.
 
+    A new network namespace has got its sysctls before its interfaces. Writing one below `conf.all` again would
+    overwrite the settings of these interfaces.
+
     Raises:
         Rejected: The domain name would be set for the host.
     """
     domain = {"kernel.domainname": inputs.config.domainname} if inputs.config.domainname else {}
     if domain and inputs.host.uts_mode == "host":
         raise Rejected(Reason.SYSTEM, 'sysctl "kernel.domainname" is not in a separate kernel namespace')
-    return {**domain, **{dotted(name): value for name, value in (inputs.host.sysctls or {}).items()}}
+    values = domain | {dotted(name): value for name, value in (inputs.host.sysctls or {}).items()}
+    if inputs.shared.network or inputs.shared.host_network:
+        return values
+    return {name: value for name, value in values.items() if not name.startswith(NETWORK_SYSCTL)}
 
 
 def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, object]:

@@ -27,7 +27,7 @@ from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.dependencies import SharedNetwork
-from engine.aggregates.values.container.sysctls import dotted
+from engine.aggregates.values.container.sysctls import NETWORK_SYSCTL, dotted
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
 from engine.drivers.interfaces.network import Join
@@ -51,7 +51,6 @@ from engine.reactors.settings import LiveSettings
 logger = logging.getLogger("ishmael.lifecycle")
 NAME = "lifecycle"
 PORT_ATTEMPTS = 5
-NETWORK_SYSCTL = "net."
 
 
 class _Allocation(NamedTuple):

@@ -202,6 +202,11 @@ def test_an_interface_without_an_ipv6_network_has_ipv6_off_whatever_the_default(
         assert engine.out(*run, "cat", "/proc/sys/net/ipv6/conf/eth0/disable_ipv6") == "1"
 
 
+def test_a_sysctl_for_all_interfaces_does_not_turn_on_ipv6_in_an_ipv4_network(engine: Engine) -> None:
+    run = ("run", "--rm", "--sysctl=net.ipv6.conf.all.disable_ipv6=0", "busybox")
+    assert engine.out(*run, "cat", "/proc/sys/net/ipv6/conf/eth0/disable_ipv6") == "1"
+
+
 def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:
     engine.cli("network", "create", "yard")
     assert "network with name yard already exists" in engine.cli("network", "create", "yard", check=False).stderr

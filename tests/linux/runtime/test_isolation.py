@@ -186,11 +186,11 @@ async def test_working_directory_environment_limits_and_umask(port: RuntimeFixtu
 
 
 async def test_sysctls_and_shm_size(port: RuntimeFixture) -> None:
-    host = replace(PRIVATE, sysctls={"net.ipv4.ip_forward": "1", "kernel.msgmax": "4096"}, shm_size=1 << 20)
+    host = replace(PRIVATE, sysctls={"fs.mqueue.msg_max": "7", "kernel.msgmax": "4096"}, shm_size=1 << 20)
     text = await inside(
-        port, "cat /proc/sys/net/ipv4/ip_forward /proc/sys/kernel/msgmax; df -k /dev/shm | tail -1", host=host
+        port, "cat /proc/sys/fs/mqueue/msg_max /proc/sys/kernel/msgmax; df -k /dev/shm | tail -1", host=host
     )
-    assert text.splitlines()[:2] == ["1", "4096"]
+    assert text.splitlines()[:2] == ["7", "4096"]
     assert " 1024 " in text
 
 

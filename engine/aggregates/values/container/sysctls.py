@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 from engine.lib.errors import Reason, Rejected
 
+NETWORK_SYSCTL = "net."
+"""The prefix of the parameters that belong to a network namespace."""
 _SWAP = str.maketrans("./", "/.")
 
 

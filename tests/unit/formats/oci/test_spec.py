@@ -436,8 +436,8 @@ def test_the_value_of_a_security_option_may_contain_any_character() -> None:
 
 
 def test_sysctls_and_annotations_are_passed_on() -> None:
-    spec = spec_of(host={"sysctls": {"net.core.somaxconn": "1"}, "annotations": {"a": "b"}})
-    assert spec["linux"]["sysctl"] == {"net.core.somaxconn": "1"}
+    spec = spec_of(host={"sysctls": {"kernel.shmmax": "1"}, "annotations": {"a": "b"}})
+    assert spec["linux"]["sysctl"] == {"kernel.shmmax": "1"}
     assert spec["annotations"] == {"a": "b"}
 
 
