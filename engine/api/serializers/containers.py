@@ -372,10 +372,10 @@ def _config(state: ContainerState, env: Sequence[str], api_version: tuple[int, i
 
 def _network_settings(state: ContainerState, networks: Networks, api_version: tuple[int, int]) -> dict[str, Any]:
     per_network = endpoint_settings(state, networks, api_version)
-    sandbox_key = f"/proc/{state.pid}/ns/net" if state.pid else ""
+    has_sandbox = bool(state.pid) and not state.host.network_mode.startswith("container:")
     document: dict[str, Any] = {
-        "SandboxID": state.container_id if state.pid else "",
-        "SandboxKey": sandbox_key,
+        "SandboxID": state.container_id if has_sandbox else "",
+        "SandboxKey": f"/proc/{state.pid}/ns/net" if has_sandbox else "",
         "Ports": port_map(state),
         "Networks": per_network,
     }

@@ -207,6 +207,15 @@ def test_a_sysctl_for_all_interfaces_does_not_turn_on_ipv6_in_an_ipv4_network(en
     assert engine.out(*run, "cat", "/proc/sys/net/ipv6/conf/eth0/disable_ipv6") == "1"
 
 
+def test_a_container_on_the_network_of_another_has_no_sandbox_but_can_set_sysctls(engine: Engine) -> None:
+    owner = engine.out("run", "-d", "busybox", "sleep", "1000")
+    options = (f"--network=container:{owner}", "--sysctl=net.core.somaxconn=77")
+    guest = engine.out("run", "-d", *options, "busybox", "sleep", "1000")
+    assert engine.out("exec", owner, "cat", "/proc/sys/net/core/somaxconn") == "77"
+    settings = engine.json(f"/containers/{guest}/json")["NetworkSettings"]
+    assert (settings["SandboxID"], settings["SandboxKey"]) == ("", "")
+
+
 def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:
     engine.cli("network", "create", "yard")
     assert "network with name yard already exists" in engine.cli("network", "create", "yard", check=False).stderr
