@@ -14,6 +14,7 @@ from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import apparmor_profile, masked_paths, readonly_paths, security_option
+from engine.aggregates.values.container.selinux import implies_no_label
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
@@ -324,6 +325,8 @@ def _host_config(
     own_ulimits = {limit.name for limit in state.host.ulimits or ()}
     if inherited := [full(limit) for limit in daemon.default_ulimits if limit.name not in own_ulimits]:
         document["Ulimits"] = [*(document["Ulimits"] or ()), *inherited]
+    if implies_no_label(state.host):
+        document["SecurityOpt"] = [*(state.host.security_opt or ()), "label=disable"]
     document["RestartPolicy"]["Name"] = document["RestartPolicy"]["Name"] or "no"
     document["LogConfig"]["Config"] = document["LogConfig"]["Config"] or {}
     document["PortBindings"] = document["PortBindings"] or {}

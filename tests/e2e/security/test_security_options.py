@@ -105,6 +105,20 @@ def test_paths_can_be_masked_and_made_read_only_by_name(engine: Engine) -> None:
     assert inspected["ReadonlyPaths"] == ["/tmp"]
 
 
+@pytest.mark.parametrize(
+    ("host", "shown"),
+    [
+        ({"Privileged": True}, ["label=disable"]),
+        ({"PidMode": "host", "SecurityOpt": ["no-new-privileges"]}, ["no-new-privileges", "label=disable"]),
+        ({"IpcMode": "host", "SecurityOpt": ["label=disable"]}, ["label=disable"]),
+        ({}, None),
+    ],
+)
+def test_inspect_shows_an_implied_label_option(engine: Engine, host: dict[str, object], shown: object) -> None:
+    container = engine.post("/containers/create", {"Image": "busybox", "HostConfig": host})["Id"]
+    assert engine.json(f"/containers/{container}/json")["HostConfig"]["SecurityOpt"] == shown
+
+
 def test_unknown_security_options_are_refused(engine: Engine) -> None:
     """Unknown options are refused. Labels are accepted without effect if there is no SELinux, as in
     Docker."""

@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.security import security_options
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 
@@ -37,6 +38,11 @@ class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
         return _changed(self.mount, {"level": "s0"})
 
 
+def implies_no_label(host: HostConfig) -> bool:
+    """Return whether a container has `label=disable` without asking for it."""
+    return not security_options(host, "label") and (host.privileged or "host" in (host.pid_mode, host.ipc_mode))
+
+
 def labels_of(
     host: HostConfig, defaults: SecurityLabels, level: str, namespace_owners: Sequence[SecurityLabels | None]
 ) -> SecurityLabels | None:
@@ -51,9 +57,7 @@ def labels_of(
     Raises:
         Rejected: INVALID for a malformed option, or owners with different labels.
     """
-    options = [option[6:] for option in host.security_opt or () if option.startswith(("label=", "label:"))]
-    if not options and (host.privileged or "host" in (host.pid_mode, host.ipc_mode)):
-        options = ["disable"]
+    options = ["disable"] if implies_no_label(host) else security_options(host, "label")
     if not options and namespace_owners:
         if len(set(namespace_owners)) > 1:
             raise Rejected(Reason.INVALID, "--ipc and --pid containers SELinux labels aren't the same")
