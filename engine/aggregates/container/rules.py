@@ -116,6 +116,11 @@ def _network_warnings(host: HostConfig, facts: RuleFacts) -> list[str]:
         warnings.append("IPv4 forwarding is disabled. Networking will not work.")
     if host.network_mode == "host" and host.port_bindings:
         warnings.append("Published ports are discarded when using host network mode")
+    if host.network_mode == "bridge" and host.links:
+        warnings.append(
+            "Links on the default bridge network are deprecated and will be removed in a future release. "
+            "Use a custom network instead."
+        )
     return warnings
 
 

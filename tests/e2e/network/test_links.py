@@ -47,6 +47,11 @@ def test_a_linked_container_is_known_by_alias_hostname_and_name(engine: Engine) 
     assert b"quiet42" not in written
 
 
+def test_a_link_on_the_default_bridge_gives_a_warning(engine: Engine) -> None:
+    run(engine, "db")
+    assert "Links on the default bridge network are deprecated" in engine.cli("create", "--link=db", "busybox").stderr
+
+
 def test_an_exec_needs_the_linked_container_to_run(engine: Engine) -> None:
     run(engine, "db")
     run(engine, "web", "--link", "db")
