@@ -165,11 +165,20 @@ def _probe(daemon: Daemon, network: str, command: list[str]) -> dict[str, Any]:
 
     The order of lines is not compared, nor which address of its subnet the container has.
     """
-    probes = {name: probe for name, probe in PROBES.items() if network != "host" or name not in OF_INTERFACES}
-    script = "".join(f"echo '== {name}'; ({probe}) 2>/dev/null\n" for name, probe in probes.items())
-    done = daemon.cli(*command, "sh", "-c", script + "exit 0", check=False)
-    seen: dict[str, Any] = {"status": done.returncode}
-    for section in _OWN_ADDRESS.sub(r"\1<own>", done.stdout).split("== ")[1:]:
+    done = daemon.cli(*command, "sh", "-c", probe_script(PROBES, network), check=False)
+    return {"status": done.returncode, **parse_probes(_OWN_ADDRESS.sub(r"\1<own>", done.stdout))}
+
+
+def probe_script(probes: dict[str, str], network: str) -> str:
+    """Return a script that runs those probes that can be compared in this network mode."""
+    names = [name for name in probes if network != "host" or name not in OF_INTERFACES]
+    return "".join(f"echo '== {name}'; ({probes[name]}) 2>/dev/null\n" for name in names) + "exit 0"
+
+
+def parse_probes(output: str) -> dict[str, dict[str, str]]:
+    """Return the lines of each probe by their first word."""
+    seen: dict[str, dict[str, str]] = {}
+    for section in re.split("(?m)^== ", output)[1:]:
         name, *lines = section.splitlines()
         seen[name] = {}
         for line in sorted(map(_mount, lines) if name == "mounts" else lines):
