@@ -63,6 +63,7 @@ NEEDS = {
     "loop devices": "losetup --find",
     "CNI plugins": "PATH=$PATH:/opt/cni/bin:/usr/lib/cni command -v host-local",
     "dockerd 28 or later": "dockerd --version | grep -E 'version (2[89]|[3-9][0-9])[.]'",
+    "a folder in FILES": '[ -d "$FILES" ]',
     "the git history": "git rev-parse --is-shallow-repository | grep false",
 }
 """The shell commands that check for a need. Any other need is the name of a program on PATH."""

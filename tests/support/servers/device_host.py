@@ -59,7 +59,7 @@ import json, os, sys
 if "create" in sys.argv:
     path = sys.argv[sys.argv.index("--bundle") + 1] + "/config.json"
     config = json.load(open(path))
-    config["linux"]["devices"].append({"path": "/dev/nvidia0", "type": "c", "major": 1, "minor": 5})
+    config["linux"].setdefault("devices", []).append({"path": "/dev/nvidia0", "type": "c", "major": 1, "minor": 5})
     json.dump(config, open(path, "w"))
 os.execvp("runc", ["runc", *sys.argv[1:]])
 """
