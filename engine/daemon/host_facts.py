@@ -38,6 +38,7 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
             cpus=frozenset(os.sched_getaffinity(0)),
             mems=facts.mems,
             limits=facts.limits,
+            missing_capabilities=facts.missing_capabilities,
             ip_forwarding=facts.ip_forwarding or config.ip_forward,
             runtimes=frozenset({*BUILT_IN_RUNTIMES, *config.runtimes}),
             cgroup_v2=facts.cgroup_version == "2",

@@ -61,6 +61,7 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     runtimes: frozenset[str] = frozenset({"native"})
     cgroup_v2: bool = False
     remapped: bool = False
+    missing_capabilities: frozenset[str] = frozenset()
     id_mapping_obstacle: str = ""
     """Why no container can have `userns=auto` or `idmap`; "" if they can."""
     selinux: SecurityLabels | None = None
@@ -91,7 +92,10 @@ def check(config: ContainerConfig, host: HostConfig, facts: RuleFacts) -> tuple[
     check_restart_policy(host.restart_policy)
     if host.auto_remove and host.restart_policy.name not in ("", "no"):
         _invalid("can't create 'AutoRemove' container with restart policy")
-    capabilities.normalize(host.cap_add or (), "CapAdd")
+    for name in capabilities.normalize(host.cap_add or (), "CapAdd"):
+        if name in facts.missing_capabilities:
+            cause = "capability not supported by your kernel or not available in the current environment"
+            _invalid(f'invalid CapAdd: {cause}: "{name}"')
     capabilities.normalize(host.cap_drop or (), "CapDrop")
     if any(not key for key in host.annotations or {}):
         _invalid("invalid Annotations: the empty string is not permitted as an annotation key")

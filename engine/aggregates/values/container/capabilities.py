@@ -26,6 +26,11 @@ DEFAULT = tuple(
 """The capabilities of a container by default."""
 
 
+def missing_from(mask: int) -> frozenset[str]:
+    """Return the capabilities whose bits are not set."""
+    return frozenset(name for bit, name in enumerate(ALL) if not mask >> bit & 1)
+
+
 def normalize(names: Iterable[str], option: str) -> tuple[str, ...]:
     """Convert `net_admin` to `CAP_NET_ADMIN`. `ALL` stays as it is.
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.interfaces.host import HostFacts
@@ -23,7 +24,7 @@ from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import apparmor, listing, user_paths
 from engine.drivers.linux.host.cgroups import delegated_cgroup, discover, limit_files, mapped_ids
 from engine.drivers.linux.runtime.features import native_features
-from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
+from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, own_capabilities
 from engine.lib.errors import DriverError
 from engine.lib.gocompat import regexp
 
@@ -102,6 +103,7 @@ class LinuxHost:
             cgroup_version="2" if self._unified else "1",
             limits=self._limits,
             mems=self._mems(),
+            missing_capabilities=capabilities.missing_from(own_capabilities()),
             systemd=self._cgroup_root is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
             security=self.security,
             ip_forwarding=self.is_forwarding(),

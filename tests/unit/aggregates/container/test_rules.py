@@ -228,6 +228,13 @@ def test_on_failure_accepts_a_maximum_retry_count() -> None:
     check_restart_policy(RestartPolicy(name="on-failure", maximum_retry_count=3))
 
 
+def test_a_capability_that_the_engine_lacks_cannot_be_added_by_name() -> None:
+    facts = replace(FACTS, missing_capabilities=frozenset({"CAP_SYS_TIME"}))
+    check(ContainerConfig(), HostConfig(cap_add=("ALL", "sys_nice"), cap_drop=("sys_time",)), facts)
+    with pytest.raises(Rejected, match='not available in the current environment: "CAP_SYS_TIME"'):
+        check(ContainerConfig(), HostConfig(cap_add=("sys_time",)), facts)
+
+
 def test_non_consecutive_cpus_are_listed_in_the_error() -> None:
     facts = replace(FACTS, cpus=frozenset({0, 2}))
     with pytest.raises(Rejected, match="available: 0,2"):
