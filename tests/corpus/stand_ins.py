@@ -29,10 +29,11 @@ _SHELL = r"""#!/bin/ash
   awk '$2 !~ /^\/(proc|sys|dev|$)/ {print $2, substr($4, 1, 2)}' /proc/mounts | sort; ls -A; } >>/stand-in/notes 2>&1
 for command; do :; done
 [ ! -f "$command" ] || command=$(cat "$command")
-timeout 5 /bin/ash -c "tar() { :; }; date() { echo today; }; $command" </dev/null >/dev/null 2>&1
+constant='tar() { :; }; date() { echo today; }; mktemp() { echo /tmp/new; }'
+timeout 5 /bin/ash -c "$constant; $command" </dev/null >/dev/null 2>&1
 exit 0
 """
-"""The shell of builds. It notes what a step sees, runs it without what would record the time, and succeeds."""
+"""The shell of builds. It notes what a step sees, runs it without what differs each time, and succeeds."""
 _MAKE = r"""#!/bin/ash
 for path; do
     ls -d /$path >/dev/null 2>&1 && continue

@@ -50,7 +50,7 @@ class Result(msgspec.Struct, frozen=True):
         found = []
         for key, docker in self.docker.seen.items():
             place, _, topic = key.rpartition(": ")
-            values = (_without_chance(topic, value) for value in (docker, self.ishmael.seen.get(key)))
+            values = (_comparable(topic, value) for value in (docker, self.ishmael.seen.get(key)))
             for difference in differences(topic, *values):
                 if not any(match.covers(difference, history) for match in matches):
                     found.append((place, difference))
@@ -72,11 +72,13 @@ def accepted_matches() -> list[Match]:
     return difference_list().matches({"dockerd": major_version(find_peer()), "runc": runc})
 
 
-def _without_chance(topic: str, value: Any) -> Any:
-    """Return an observation without what differs between two runs of dockerd."""
+def _comparable(topic: str, value: Any) -> Any:
+    """Return an observation in parts that patterns can name, without what differs between two runs of dockerd."""
     if topic == "exec" and value:
         probes = parse_probes(re.sub(r"\beth\d+", "eth", value))  # dockerd numbers the interfaces at random.
         return probes | {"names": {name: sorted(line.split()) for name, line in probes.get("names", {}).items()}}
+    if topic == "build" and value:
+        return value | {"ran": dict.fromkeys(value["ran"], True)}
     if topic == "state.containers.it" and value:
         value = copy.deepcopy(value)
         del value["ExecIDs"]  # It has a health check's probe while that runs.
