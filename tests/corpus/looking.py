@@ -13,6 +13,7 @@ from tests.twin.inside import PROBES, probe_script
 from tests.twin.observations import comparable, is_at_rest, response
 
 REST_S = 10
+BUILT_IN = frozenset({"bridge", "host", "none"})
 _PROBES = PROBES | {
     "main": "grep -E '^(Uid|Gid|Groups|Cap|Seccomp:|NoNewPrivs|Umask)' /proc/1/status; cat /proc/1/limits",
     "environment": "env | grep -v ^PROBE_",
@@ -55,7 +56,7 @@ def look(daemon: Daemon) -> dict[str, Any]:
         seen[f"{container['Name'][1:]}: exec"] = _probe(daemon, container, running)
         seen[f"{container['Name'][1:]}: published"] = _published(container)
     networks = [daemon.json(f"/networks/{row['Id']}") for row in daemon.json("/networks")]
-    networks = [network for network in networks if network["Name"] not in ("bridge", "host", "none")]
+    networks = [network for network in networks if network["Name"] not in BUILT_IN]
     for network in networks:
         seen[f"{network['Name']}: state.networks.it"] = comparable(network, daemon)
     for volume in daemon.json("/volumes")["Volumes"] or ():
@@ -71,7 +72,7 @@ def _ports(container: Container) -> list[str]:
 
 
 def _probe(daemon: Daemon, container: Container, running: list[Container]) -> str:
-    networks = container["NetworkSettings"]["Networks"].keys() - {"bridge", "host", "none"}
+    networks = container["NetworkSettings"]["Networks"].keys() - BUILT_IN
     names, peers = set(), set()
     for other in [other for other in running if networks & other["NetworkSettings"]["Networks"].keys()][:PEERS_MAX]:
         for network in networks & other["NetworkSettings"]["Networks"].keys():

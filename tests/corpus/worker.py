@@ -18,7 +18,7 @@ import msgspec
 from tests.corpus import taming
 from tests.corpus.cases import Case, Kind, parse_compose, parse_run_line
 from tests.corpus.dockerfiles import TamedDockerfile, make_context
-from tests.corpus.looking import containers, look
+from tests.corpus.looking import BUILT_IN, REST_S, containers, look
 from tests.corpus.stand_ins import image_for, load_stand_ins
 from tests.corpus.taming import PROJECT, Needs
 from tests.support.builds.results import saved_image, steps_that_ran
@@ -105,7 +105,8 @@ class Worker:
         try:
             {Kind.COMPOSE: self._compose, Kind.RUN: self._run_line, Kind.DOCKERFILE: self._build}[case.kind](case)
         finally:
-            self._remove_objects()
+            with contextlib.suppress(AssertionError):  # What cannot be removed shows in the next case.
+                self._daemon.wait_for(self._remove_objects, REST_S)
         outcome.seen = plain(outcome.seen, self._daemon)
         return outcome
 
@@ -241,13 +242,16 @@ class Worker:
         }
         self._note("afterwards", {"host: corpus.host": remains})
 
-    def _remove_objects(self) -> None:
-        for row in self._daemon.json("/containers/json?all=1"):
-            self._daemon.request("DELETE", f"/containers/{row['Id']}?force=1&v=1")
-        for network in self._daemon.json("/networks"):
-            self._daemon.request("DELETE", f"/networks/{network['Id']}")
-        for volume in self._daemon.json("/volumes")["Volumes"] or ():
-            self._daemon.request("DELETE", f"/volumes/{volume['Name']}")
+    def _remove_objects(self) -> bool:
+        """Return whether none was left. After a failure of Compose, the daemon may still work on its requests."""
+        paths = [
+            *(f"/containers/{row['Id']}?force=1&v=1" for row in self._daemon.json("/containers/json?all=1")),
+            *(f"/networks/{row['Id']}" for row in self._daemon.json("/networks") if row["Name"] not in BUILT_IN),
+            *(f"/volumes/{row['Name']}" for row in self._daemon.json("/volumes")["Volumes"] or ()),
+        ]
+        for path in paths:
+            self._daemon.request("DELETE", path)
+        return not paths
 
 
 def _restart_groups(services: dict[str, Any]) -> list[list[str]]:
