@@ -77,7 +77,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    Engine.uses_forks = item.get_closest_marker("real_processes") is None and not locales.CHOSEN
+    Engine.uses_forks = item.get_closest_marker("real_processes") is None
 
 
 def pytest_collection_finish() -> None:
