@@ -37,7 +37,8 @@ class WebSocket:
     def __init__(self, client: Hijacked, connection: WSConnection, *, binary: bool) -> None:
         self._client = client
         self._connection = connection
-        self.close_code = NORMAL_CLOSURE
+        self._close_code = NORMAL_CLOSURE
+        self._has_outcome = trio.Event()
         self._sending = trio.Lock()
         self._text = None if binary else codecs.getincrementaldecoder("utf-8")("replace")
 
@@ -48,8 +49,15 @@ class WebSocket:
         elif text := self._text.decode(data):
             await self._send_event(TextMessage(data=text))
 
+    def set_outcome(self, *, is_orderly: bool) -> None:
+        """Say how the attachment has ended."""
+        self._close_code = NORMAL_CLOSURE if is_orderly else INTERNAL_ERROR
+        self._has_outcome.set()
+
     async def close(self) -> None:
-        await self._send_event(CloseConnection(code=self.close_code))
+        """Send the close, after `set_outcome`. The output can end before the engine has heard why."""
+        await self._has_outcome.wait()
+        await self._send_event(CloseConnection(code=self._close_code))
 
     async def received(self) -> AsyncIterator[bytes]:
         """Yield what the client sends, until it closes or disconnects. Answers pings."""

@@ -16,7 +16,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.api.http.errors import status_and_message
 from engine.api.http.hijack import HIJACKED, attachment, stream_content_type
 from engine.api.http.request import current_request, request
-from engine.api.http.websocket import INTERNAL_ERROR, bridge, websocket
+from engine.api.http.websocket import bridge, websocket
 from engine.api.params import Query, cause_of
 from engine.api.serializers.log_lines import LogRenderer
 from engine.drivers.interfaces.logs import LogQuery
@@ -86,10 +86,8 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
                 nursery.start_soon(bridge, client, engine_end)
                 if query.flag("logs"):
                     await send_backlog(state, options, client.send)
-                if query.flag("stream"):
-                    end = await console.attach(state, options, copier_end.fileno(), cause)
-                    if not end.is_orderly:
-                        client.close_code = INTERNAL_ERROR
+                end = await console.attach(state, options, copier_end.fileno(), cause) if query.flag("stream") else None
+                client.set_outcome(is_orderly=end is None or end.is_orderly)
                 copier_end.close()  # now `bridge` sees the end of the output
         return HIJACKED
 
