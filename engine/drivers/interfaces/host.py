@@ -18,7 +18,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
         cgroup_version: `1` or `2`.
         limits: The names of the supported limits (resource_rules.ALL_LIMITS).
         mems: The memory nodes that containers may use.
-        missing_capabilities: Those that the engine lacks, and so cannot give to containers.
+        missing_capabilities: The capabilities that the engine lacks, and so cannot give to containers.
         systemd: The host was booted with it.
         security: The kernel's features, out of `seccomp`, `apparmor` and `cgroupns`.
         boot_id: Changes with each boot; "" if unknown.
