@@ -39,6 +39,7 @@ def test_a_device_does_not_replace_a_file_of_the_host(
     ("options", "path", "numbers"),
     [
         ("-v /dev/urandom:/dev/random:ro", "/dev/random", "1:9"),
+        (f"-v /dev/serial/by-id:/dev/serial/by-id --device {STICK}", "/dev/ttyUSB0", "1:5"),
         ("--privileged -v /dev/ttyUSB0:/dev/ttyUSB0", "/dev/ttyUSB0", "1:5"),
         ("--device /dev/net/tun -v /dev/net/tun:/dev/net/tun", "/dev/net/tun", "1:5"),
         ("--privileged --device /dev/apex_0:/dev/apex_0", "/dev/ttyUSB0", "1:5"),

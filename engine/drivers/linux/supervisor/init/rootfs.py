@@ -566,8 +566,7 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
     """
     previous_umask = os.umask(0)
     for path, mode, major, minor, uid, gid in devices:
-        directory, _, name = path.rpartition("/")
-        parent = _open_device_directory(root_fd, os.fsencode(directory or "/"), uids)
+        parent, name = _locate_device(root_fd, path, uids)
         try:
             os.mknod(name, mode, os.makedev(major, minor), dir_fd=parent)
             if uid >= 0:
@@ -588,6 +587,22 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
             continue
     os.close(parent)
     os.umask(previous_umask)
+
+
+def _locate_device(root_fd: int, path: str, uids: Uids) -> tuple[int, str]:
+    """Return a descriptor of the directory in which to create a device, and the device's name in it.
+
+    If `path` is a link to a name directly in /dev, as those in a bind of /dev/serial/by-id are, the device gets that
+    name. Other links are not followed, because they could lead the device into a directory of the host.
+    """
+    directory, name = os.path.split(path)
+    parent = _open_device_directory(root_fd, os.fsencode(directory or "/"), uids)
+    link = os.fsdecode(_read_link(parent, os.fsencode(name)))
+    target_directory, target_name = os.path.split(os.path.normpath(os.path.join(directory, link)))
+    if not link or target_directory != "/dev":
+        return parent, name
+    os.close(parent)
+    return _open_device_directory(root_fd, b"/dev", uids), target_name
 
 
 def _set_owner_of_new_node(parent: int, name: str, mode: int, device: int, owner: tuple[int, int]) -> None:
