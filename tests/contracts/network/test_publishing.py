@@ -10,6 +10,7 @@ import socket
 import struct
 import subprocess
 import tracemalloc
+from collections.abc import Sequence
 
 import pytest
 import trio
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.kernel import NetworkingOptions
+from engine.drivers.linux.network.netlink import transport
 from engine.drivers.linux.network.proxy import hostports, userland_proxy
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S, PATIENCE
@@ -147,6 +149,34 @@ async def test_published_ports_survive_the_engine_and_are_adopted(namespace: Non
             with socket.socket() as foreign, pytest.raises(OSError, match="in use"):
                 foreign.bind(("0.0.0.0", 8080))
             assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
+
+
+async def test_a_published_port_answers_at_every_step_of_its_adoption(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = await world.network(18)
+    container = await world.container(spec, 2, published(8080))
+    await world.serve_tcp(container.netns_fd, 80)
+    for endpoint in world.networking.sandboxes._endpoints.values():
+        hostports.release(endpoint.reservations)
+    errors: list[int] = []
+    batch = transport.batch
+
+    def connect_after_batch(netfilter: socket.socket, requests: Sequence[bytes]) -> None:
+        try:
+            batch(netfilter, requests)
+        finally:
+            with socket.socket() as client:
+                client.settimeout(PATIENCE * 5)
+                errors.append(client.connect_ex(("127.0.0.1", 8080)))
+
+    second = new_networking(NetworkingOptions(pool_size=1))
+    async with running(second):
+        await second.networks.create(spec)
+        with monkeypatch.context() as patches:
+            patches.setattr(transport, "batch", connect_after_batch)
+            await second.sandboxes.adopt(container.container_id, os.getpid(), container.joins)
+    assert set(errors) == {0}
 
 
 @pytest.mark.parametrize(

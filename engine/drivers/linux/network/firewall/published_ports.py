@@ -126,9 +126,8 @@ def publish(
     """
     if not publications:
         return
-    added = _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications)
     try:
-        transport.batch(netfilter, added)
+        _add(netfilter, publications)
     except transport.NetlinkError as error:
         if error.errno != errno.EEXIST:
             raise
@@ -136,8 +135,16 @@ def publish(
         return
     before_replacing()
     # The log owns every key, so an existing element is outdated, or the same one after an engine restart.
-    withdraw(netfilter, publications)
-    transport.batch(netfilter, added)
+    # The same one is left alone: its clients would be refused while it is replaced.
+    versions = {publication.version for publication in publications}
+    targets = {existing.key: existing.target for version in versions for existing in published(netfilter, version)}
+    if changed := [publication for publication in publications if targets.get(publication.key) != publication.target]:
+        withdraw(netfilter, changed)
+        _add(netfilter, changed)
+
+
+def _add(netfilter: socket.socket, publications: Sequence[Publication]) -> None:
+    transport.batch(netfilter, _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications))
 
 
 def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> None:
