@@ -12,7 +12,8 @@ from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.decider import Decider
-from engine.aggregates.image import content, image, transfer
+from engine.aggregates.image import content, image, manifest, transfer
+from engine.aggregates.image import name as image_name
 from engine.aggregates.network import grants, network, ports
 from engine.aggregates.swarm import cluster, config, membership, node, secret
 from engine.aggregates.system import (
@@ -45,8 +46,10 @@ EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
 ID_RANGES = id_ranges.DECIDER
 IMAGE = image.DECIDER
+IMAGE_NAME = image_name.DECIDER
 IMPORT = imports.DECIDER
 KEPT = kept.DECIDER
+MANIFEST = manifest.DECIDER
 MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
 NETWORK = network.DECIDER
@@ -76,8 +79,10 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     GRANTS,
     ID_RANGES,
     IMAGE,
+    IMAGE_NAME,
     IMPORT,
     KEPT,
+    MANIFEST,
     MEMBERSHIP,
     NAME,
     NETWORK,

@@ -16,11 +16,13 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Cause, Command, Decider, Event
-from engine.aggregates.image.image import ImageAdded, Membership
+from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.network.network import NetworkCreateRequested, NetworkSettings
 from engine.aggregates.values.ids import ChainID, Digest, KeptID
 from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.signature import Signature
+from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Target
 from engine.aggregates.volume import VolumeCreated
 from engine.lib.errors import Reason, Rejected
 
@@ -47,17 +49,20 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     Attributes:
         deleted: Whether the image itself was removed.
-        tags: The removed tags, each with the index that it referred to, or "".
-        digests: The removed repository digests.
+        target: What the image's id referred to.
+        tags: The removed tags, with their targets.
+        digests: The removed repository digests, with their targets.
+        documents: The manifests and indexes that led to the image, and the attestations and artifacts in those.
         sources: All repository digests by which the image can be pulled.
     """
 
     added: ImageAdded
     deleted: bool
-    tags: Mapping[str, Digest] = {}
-    digests: tuple[str, ...] = ()
+    target: Target
+    tags: Mapping[str, Target] = {}
+    digests: Mapping[str, Target] = {}
     sources: tuple[str, ...] = ()
-    indexes: tuple[Membership, ...] = ()
+    documents: Documents = NO_DOCUMENTS
     compressed: Mapping[Digest, Descriptor] = {}
     blobs: tuple[Digest, ...] = ()
     signatures: tuple[Signature, ...] = ()
@@ -65,6 +70,19 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @property
     def chain(self) -> tuple[ChainID, ...]:
         return tuple(layer.chain_id for layer in self.added.layers)
+
+    def platforms(self) -> dict[Digest, Platform]:
+        """Return the platform with which to pull the image, by the digests of its indexes and manifests."""
+        image_id = self.added.config.digest
+        own = self.added.platform
+        manifests = (manifest for manifest in self.documents.manifests if manifest.config.digest == image_id)
+        platforms = {manifest.descriptor.digest: own for manifest in manifests}
+        return platforms | {
+            index.descriptor.digest: entry.platform or own
+            for index in self.documents.indexes
+            for entry in reversed(index.entries)
+            if entry.subject is None and entry.digest in (*platforms, image_id)
+        }
 
 
 class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -162,6 +180,7 @@ class ObjectKept(Event, frozen=True, kw_only=True):
     """
 
     NAME: ClassVar[str] = "kept.added"
+    SCHEMA: ClassVar[int] = 2
     removed: RemovedObject
     by: Cause
     at: int

@@ -270,8 +270,8 @@ def _lost_files(
     if names := [state.reference for state in snapshots.all_ready() if state.keep and not _folders_of(root, state)]:
         yield f"These snapshots have lost their files; remove them: {', '.join(names)}"
     blobs = {path.name for path in matching(root, "content/sha256/*")}
-    lost_images = (state for state in images if state.image_id.partition(":")[2] not in blobs)
-    if names := sorted(name for state in lost_images for name in state.references or (state.image_id,)):
+    lost_ids = (state.image_id for state in images if state.image_id.partition(":")[2] not in blobs)
+    if names := sorted(name for image_id in lost_ids for name in images.names_of(image_id).tags or (image_id,)):
         yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(names)}"
 
 

@@ -10,6 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import msgspec
+
+from engine.aggregates.image import image
+from engine.aggregates.image.legacy import ImageIndexed
+from engine.aggregates.values.image.target import image_alone
+
 Upcaster = Callable[[dict[str, Any]], dict[str, Any]]
 Upcasters = Mapping[tuple[str, int], Upcaster]
 
@@ -26,4 +32,31 @@ def _step_done_2(event: dict[str, Any]) -> dict[str, Any]:
     return event | {"step": event["step"] | {"run": "", "made_at": 0, "not_before": 0}}
 
 
-UPCASTERS: Upcasters = {("build.step_done", 1): _step_done_1, ("build.step_done", 2): _step_done_2}
+def _object_kept_1(event: dict[str, Any]) -> dict[str, Any]:
+    """In version 1, a removed image had its names and indexes in the same form as the stream of an image had them."""
+    removed = event["removed"]
+    old = removed.get("image")
+    if old is None:
+        return event
+    state = image.evolve(image.initial(removed["key"]), msgspec.convert(old["added"], image.ImageAdded))
+    for indexed in msgspec.convert(old.get("indexes", ()), list[ImageIndexed]):
+        state = image.evolve(state, indexed)
+    legacy = state.legacy
+
+    def target_of(name: str, digest: str) -> object:
+        return legacy.with_name(state.image_id, name, digest).names[name]
+
+    fields = {
+        "target": legacy.names.get(state.image_id, image_alone(state.image_id)),
+        "tags": {name: target_of(name, index) for name, index in old.get("tags", {}).items()},
+        "digests": {name: target_of(name, name.partition("@")[2]) for name in old.get("digests", ())},
+        "documents": legacy.all_documents(),
+    }
+    return event | {"removed": removed | {"image": old | msgspec.to_builtins(fields)}}
+
+
+UPCASTERS: Upcasters = {
+    ("build.step_done", 1): _step_done_1,
+    ("build.step_done", 2): _step_done_2,
+    ("kept.added", 1): _object_kept_1,
+}

@@ -66,20 +66,20 @@ def collectable_images(views: Views, held: Collection[str], used_until_ns: int) 
 
     def is_collectable(state: ImageState) -> bool:
         use = uses.get(state.image_id)
-        is_replaceable = use.is_pulled and not use.own_tags
+        is_replaceable = use.is_pulled and uses.own_tags.isdisjoint(images.names_of(state.image_id).tags)
         is_unused = use.used_at <= used_until_ns and state.image_id not in needed
         return state.status is ImageStatus.READY and is_replaceable and is_unused
 
     staying = [state for state in images if not is_collectable(state)]
     staying_layers = {chain_id for state in staying for chain_id in state.chain}
     # The images of an index share its names, so they stay together.
-    staying_indexes = {index for state in staying for index in state.indexes}
+    staying_indexes = {index.descriptor for state in staying for index in images.indexes_of(state.image_id)}
     collectable = [
         state
         for state in images
         if is_collectable(state)
         and staying_layers.isdisjoint(state.chain[-1:])
-        and staying_indexes.isdisjoint(state.indexes)
+        and staying_indexes.isdisjoint(index.descriptor for index in images.indexes_of(state.image_id))
     ]
     return sorted(collectable, key=lambda state: uses.get(state.image_id).used_at)
 
@@ -91,7 +91,7 @@ def images_of_build_cache(views: Views) -> list[ImageState]:
         for state in views.images
         if state.status is ImageStatus.READY
         and (state.origin == FAILED_STEP or (state.bases and views.image_uses.get(state.image_id).is_pulled))
-        and not (state.references or state.repository_digests or views.images.is_part(state))
+        and not views.images.names_leading_to(state.image_id).all
     ]
 
 

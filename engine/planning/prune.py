@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.image.image import DECIDER as IMAGE
-from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage, ReportImageRemoved, UntagImage
+from engine.aggregates.image.image import ImageState, ImageStatus, ReportImageRemoved
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.ids import ChainID
 from engine.aggregates.volume import VolumeState, released
@@ -33,9 +32,9 @@ def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -
 
 def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool) -> bool:
     """Return whether a prune considers an image, before it looks at filters and at the image's users."""
-    if state.status is not ImageStatus.READY or images.is_part(state):  # A part goes with the name of its index.
+    if state.status is not ImageStatus.READY or images.is_other_platform(state.image_id):  # That goes with its name.
         return False
-    return not only_dangling or images.is_dangling(state)
+    return not only_dangling or images.is_dangling(state.image_id)
 
 
 class ImagePrune:
@@ -46,36 +45,28 @@ class ImagePrune:
         self._containers = containers
         self._plans = RemovalPlans(self._images, containers)
 
-    def removals(
-        self, matches: Callable[[ImageState], bool], *, only_dangling: bool
-    ) -> Iterator[tuple[ImageState, Removal]]:
-        """Yield each image with its removal, after the removal has been applied to the copy."""
+    def removals(self, matches: Callable[[ImageState], bool], *, only_dangling: bool) -> Iterator[Removal]:
+        """Yield each removal, after it has been applied to the copy."""
         for listed in self._images:
             state = self._images.get(listed.image_id)
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
                 continue
             if self._plans.is_unused(state):
-                yield from self._remove(state, self._plans.of_all_names(state), prune=True)
+                yield from self._remove(self._plans.of_all_names(state), prune=True)
             elif not only_dangling:
                 for tag in self._plans.unused_tags(state):
-                    yield from self._remove(*self._plans.of(tag, force=False), prune=False)
+                    yield from self._remove(self._plans.of(tag, force=False), prune=False)
 
     def unused_layers(self, state: ImageState) -> list[ChainID]:
         """Return the layers of a deleted image that nothing in the copy uses, topmost first."""
         users = (self._images.layers, self._containers.layers)
         return [chain_id for chain_id in reversed(state.chain) if not any(chain_id in uses for uses in users)]
 
-    def _remove(self, state: ImageState, removal: Removal, *, prune: bool) -> Iterator[tuple[ImageState, Removal]]:
-        image_id = state.image_id
-        deletion = (RemoveImage(image_id=image_id, at=0), ReportImageRemoved(image_id=image_id, layers=()))
-        untags = (UntagImage(image_id=image_id, reference=name) for name in removal.names)
-        after = state
-        for command in (*untags, *(deletion if removal.delete else ())):
-            for event in IMAGE.decide(after, command):
-                after = IMAGE.evolve(after, event)
-        self._images.settle(IMAGE.stream(image_id), after)
-        yield state, removal
-        if removal.delete and prune and (parent := self._plans.parent_left(state)) is not None:
-            yield from self._remove(parent, Removal(names=(), delete=True), prune=True)
-        for part in self._plans.parts_left(state, removal.names):
-            yield from self._remove(part, Removal(names=(), delete=True), prune=prune)
+    def _remove(self, removal: Removal, *, prune: bool) -> Iterator[Removal]:
+        platforms = self._plans.platforms_of(removal.names)
+        report = ReportImageRemoved(image_id=removal.image.image_id, layers=())
+        self._images.rehearse((*removal.commands(self._images, at=0), report))
+        yield removal
+        for image_id in removal.leftovers(platforms, prune=prune):
+            if leftover := self._plans.of_leftover(image_id):
+                yield from self._remove(leftover, prune=prune)

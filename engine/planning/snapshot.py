@@ -219,8 +219,7 @@ def project_data(
     sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views, deployed)
     images = {}
     for state in containers:
-        image = views.images.get(state.image_id)
-        digests = image.repository_digests if image is not None else ()
+        digests = views.images.names_of(state.image_id).digests
         images[(state.config.labels or {}).get(SERVICE_LABEL, state.name)] = min(digests, default=state.image_id)
         for point in state.mounts:
             data = source_of(point, views)

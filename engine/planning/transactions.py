@@ -16,16 +16,16 @@ from engine.aggregates.container import commands as c
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
-from engine.aggregates.image.image import RequireImage, TagImage, UntagImage
+from engine.aggregates.image.image import RequireImage
 from engine.aggregates.network.network import AllocateEndpoint, NetworkSettings, NetworkState, ReleaseEndpoint
 from engine.aggregates.network.ports import ReleasePorts, ReservePorts
 from engine.aggregates.system.id_ranges import ReleaseIdRange
-from engine.aggregates.system.names import MoveName, NameKind, ReleaseName, ReserveName
+from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.container.compose import service_of
 from engine.aggregates.values.container.config import EndpointConfig
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import has_own_range
-from engine.aggregates.values.ids import ContainerID, Digest, EndpointID, ImageID, NetworkID, VolumeName
+from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID, VolumeName
 from engine.aggregates.values.network.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.network.drivers import OVERLAY
 from engine.aggregates.values.network.endpoint_options import wants_ipv6
@@ -35,8 +35,6 @@ from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.aggregates.values.protection import is_protected
 from engine.aggregates.volume import ReferenceVolume, ReleaseVolume
 from engine.lib.errors import Reason, Rejected
-
-NO_DIGEST = Digest("")
 
 FindNetwork = Callable[[str], NetworkState | None]
 """Finds a network by id, name or prefix."""
@@ -319,34 +317,6 @@ def rename(state: ContainerState, name: str) -> tuple[Command, ...]:
         ReserveName(kind=NameKind.CONTAINER, name=name, owner=state.container_id),
         ReleaseName(kind=NameKind.CONTAINER, name=state.name, owner=state.container_id),
     )
-
-
-def tag(image_id: ImageID, reference: str, owner: str, at: int, index: Digest = NO_DIGEST) -> tuple[Command, ...]:
-    """Give an image a tag.
-
-    Args:
-        image_id: The image.
-        reference: The tag, in canonical form.
-        owner: The id of the image that has the tag now, or "".
-        at: The time, in ns.
-        index: The index that the tag stands for, if it is one of the image's.
-    """
-    is_moved = owner not in ("", image_id)
-    untag_previous = (UntagImage(image_id=ImageID(owner), reference=reference, implied=True),) if is_moved else ()
-    return (
-        *untag_previous,
-        TagImage(image_id=image_id, at=at, reference=reference, index=index),
-        MoveName(kind=NameKind.IMAGE, name=reference, owner=image_id),
-    )
-
-
-def untag(image_id: ImageID, references: Iterable[str], implied: Sequence[str] = ()) -> tuple[Command, ...]:
-    """Remove references from an image. Those that are also in `implied` make no message in `/events`."""
-    commands: list[Command] = []
-    for reference in references:
-        commands.append(UntagImage(image_id=image_id, reference=reference, implied=reference in implied))
-        commands.append(ReleaseName(kind=NameKind.IMAGE, name=reference, owner=image_id))
-    return tuple(commands)
 
 
 def volume_names(mounts: Sequence[MountPoint]) -> tuple[VolumeName, ...]:

@@ -30,19 +30,21 @@ class ImageUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         used_at: The last time, in ns.
         is_pulled: A pull has added it, and it was neither built nor loaded since.
-        own_tags: The tags that a user has given it, sorted.
     """
 
     used_at: int = 0
     is_pulled: bool = False
-    own_tags: tuple[str, ...] = ()
 
 
-_Dumped = tuple[dict[str, ImageUse], dict[str, tuple[str, ...]], dict[str, str]]
+_Dumped = tuple[dict[str, ImageUse], dict[str, tuple[str, ...]], dict[str, str], set[str]]
 
 
 class ImageUses:
-    """A projection (base.Projection) of image id -> ImageUse."""
+    """A projection (base.Projection) of image id -> ImageUse.
+
+    Attributes:
+        own_tags: The tags that users have given, and not pulls.
+    """
 
     name = "image_uses"
     kinds = frozenset(("build", "container", "image", "transfer"))
@@ -65,6 +67,7 @@ class ImageUses:
     def __init__(self) -> None:
         self._uses: dict[str, ImageUse] = {}
         self._of_container: dict[str, tuple[str, ...]] = {}
+        self.own_tags: set[str] = set()
         self._loads: dict[str, str] = {}
         """The loads in progress by transfer id, each with the causation of its events."""
 
@@ -94,9 +97,9 @@ class ImageUses:
             case ImageBuilt():
                 self._uses[key] = replace(self.get(key), is_pulled=False)
             case ImageTagged(reference=tag) if recorded.cause.actor != _TRANSFERS_ACTOR:
-                self._set_own_tags(key, {*self.get(key).own_tags, tag})
+                self.own_tags.add(tag)
             case ImageUntagged(reference=tag):
-                self._set_own_tags(key, {*self.get(key).own_tags} - {tag})
+                self.own_tags.discard(tag)
                 return
             case ImageRemoved():
                 self._uses.pop(key, None)
@@ -109,16 +112,14 @@ class ImageUses:
                 used_at = max(use.used_at, recorded.time_ns)
                 self._uses[used_id] = replace(use, used_at=used_at, is_pulled=use.is_pulled and not is_loaded)
 
-    def _set_own_tags(self, image_id: str, tags: Iterable[str]) -> None:
-        self._uses[image_id] = replace(self.get(image_id), own_tags=tuple(sorted(tags)))
-
     def dump(self) -> object:
-        return (dict(self._uses), dict(self._of_container), dict(self._loads))
+        return (dict(self._uses), dict(self._of_container), dict(self._loads), sorted(self.own_tags))
 
     def restore(self, dumped: bytes) -> None:
-        self._uses, self._of_container, self._loads = msgspec.msgpack.decode(dumped, type=_Dumped)
+        self._uses, self._of_container, self._loads, self.own_tags = msgspec.msgpack.decode(dumped, type=_Dumped)
 
     def reset(self) -> None:
         self._uses.clear()
         self._of_container.clear()
         self._loads.clear()
+        self.own_tags.clear()

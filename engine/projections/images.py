@@ -1,125 +1,417 @@
-"""Images for `images` and `image inspect`, with an index by name.
+"""Images, with the names, indexes and manifests that lead to them.
 
-Lookup order: full id, then name[:tag] or name@digest, then unique id prefix.
+`Images.resolve` is the only function that decides what a user's text means. See docs/internals/design/images.md.
 """
 
 from __future__ import annotations
 
-from engine.aggregates.image.image import DECIDER, BaseImage, ImageState, ImageStatus
-from engine.aggregates.values.ids import ChainID, Digest
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from functools import cache, reduce
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import IMAGE, IMAGE_NAME, MANIFEST
+from engine.aggregates.decider import Command, Decider
+from engine.aggregates.image.image import BaseImage, ImageLayer, ImageState, ImageStatus, with_blobs
+from engine.aggregates.image.legacy import LegacyRecords
+from engine.aggregates.image.manifest import ABSENT, ManifestState
+from engine.aggregates.image.name import ImageNameState
+from engine.aggregates.values.ids import ChainID, Digest, ImageID
 from engine.aggregates.values.image.platform import Platform, fallbacks, rank
 from engine.aggregates.values.image.reference import Reference, parse
+from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target, image_alone
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
+from engine.projections.digest_graph import OWN_STREAM, Nodes
 from engine.projections.states import States
 from engine.projections.uses import Uses
 
-NO_DIGEST = Digest("")
+S = TypeVar("S")
+
 _ID = regexp.compile(r"(?:sha256:)?[0-9a-f]{64}")
 _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
+_DECIDERS: tuple[Decider[Any], ...] = (IMAGE, IMAGE_NAME, MANIFEST)
+_NO_RECORDS = LegacyRecords()
 
 
-class Images(States[ImageState]):
-    """The images by id, with indexes of their references and of the OCI indexes that they belong to.
-
-    Args:
-        host: Decides which image the digest of an index means. None where no client looks images up.
+class Resolved(msgspec.Struct, frozen=True, kw_only=True):
+    """The way from a target down to one image.
 
     Attributes:
+        index: The target, if it is an index.
+        manifest: The image's manifest there; None for an image alone.
+        platform: The image's platform, with the variant that the index states.
+        name: The canonical name that has the target; "" if the user has given an id or a digest.
+    """
+
+    target: Target
+    index: StoredIndex | None
+    manifest: StoredManifest | None
+    image: ImageState
+    platform: Platform
+    name: str = ""
+
+    @property
+    def digest(self) -> Digest:
+        """The digest of the manifest; for an image alone, of its configuration."""
+        return self.manifest.descriptor.digest if self.manifest else Digest(self.image.image_id)
+
+    @property
+    def current_target(self) -> Target:
+        """The target for a name that is given now, and so comes with this image."""
+        return replace(self.target, image_id=self.image.image_id)
+
+    @property
+    def layers(self) -> tuple[ImageLayer, ...]:
+        """The image's layers, with the blobs that the manifest names."""
+        return self.image.layers if self.manifest is None else with_blobs(self.image.layers, self.manifest.layers)
+
+
+class Names(msgspec.Struct, frozen=True):
+    """Tags and repository digests, in canonical form and sorted."""
+
+    tags: tuple[str, ...] = ()
+    digests: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, names: Iterable[str]) -> Names:
+        ordered = sorted(names)
+        return cls(tuple(name for name in ordered if "@" not in name), tuple(name for name in ordered if "@" in name))
+
+    @property
+    def all(self) -> tuple[str, ...]:
+        return (*self.tags, *self.digests)
+
+
+class _Part(States[S]):
+    """The projection of an aggregate that reports all its changes to `Images`."""
+
+    def __init__(
+        self, decider: Decider[S], state_type: type[S], report: Callable[[str, S | None, S | None], None]
+    ) -> None:
+        super().__init__(decider, state_type)
+        self._report = report
+
+    def changed(self, key: str, before: S | None, after: S | None) -> None:
+        self._report(key, before, after)
+
+    def reset(self) -> None:
+        for key, state in self._states.items():
+            self.changed(key, state, None)
+        super().reset()
+
+
+class Images(_Part[ImageState]):
+    """The images by id, and the graph above them.
+
+    Args:
+        host: Decides which image of an index a name means. With None, it means the image with which it came.
+
+    Attributes:
+        parts: The projections of images, names and manifests by aggregate. All three must follow the log.
         layers: How many images have each layer.
-        blobs: How many images have each blob.
+        blobs: How many images, manifests and indexes have each blob.
         parents: How many ready images have each image as their parent.
     """
 
     def __init__(self, host: Platform | None = None) -> None:
-        super().__init__(DECIDER, ImageState)
-        self._host = host
-        self._by_reference: dict[str, str] = {}
-        self._by_index: dict[str, set[str]] = {}
+        super().__init__(IMAGE, ImageState, self._image_changed)
+        self.host = host
+        self.parts: dict[str, States[Any]] = {
+            IMAGE.name: self,
+            IMAGE_NAME.name: _Part(IMAGE_NAME, ImageNameState, self._name_changed),
+            MANIFEST.name: _Part(MANIFEST, ManifestState, self._manifest_changed),
+        }
+        self._names = Nodes[Target](lambda target: (target.digest,))
+        self._indexes = Nodes[StoredIndex](lambda index: (e.digest for e in index.entries), StoredIndex.with_entries_of)
+        self._manifests = Nodes[StoredManifest](lambda manifest: (manifest.config.digest,))
         self.layers: Uses[ChainID] = Uses()
         self.blobs: Uses[Digest] = Uses()
         self.parents: Uses[str] = Uses()
 
-    def reset(self) -> None:
-        super().reset()
-        self._by_reference.clear()
-        self._by_index.clear()
-        self.layers.clear()
-        self.blobs.clear()
-        self.parents.clear()
-
     def copy(self) -> Images:
         """Return a projection with the same images, which can be changed without changing this one."""
-        other = Images(self._host)
-        other._states, other._by_reference = dict(self._states), dict(self._by_reference)
-        other._by_index = {index: set(keys) for index, keys in self._by_index.items()}
-        other.layers, other.blobs, other.parents = self.layers.copy(), self.blobs.copy(), self.parents.copy()
+        other = Images(self.host)
+        for kind, part in self.parts.items():
+            for key in part.keys():  # noqa: SIM118 - iterating over a projection yields its states
+                other.parts[kind].settle(f"{kind}:{key}", part.get(key))
         return other
 
-    def changed(self, key: str, before: ImageState | None, after: ImageState | None) -> None:
-        old = before.references | before.repository_digests if before is not None else frozenset()
-        new = after.references | after.repository_digests if after is not None else frozenset()
-        if before is None or after is None or old != new:
+    def rehearse(self, commands: Iterable[Command]) -> None:
+        """Change a copy as these commands would change the log. Those for other aggregates are ignored."""
+        for command in commands:
+            for decider in _DECIDERS:
+                if type(command) in decider.commands:
+                    part, stream = self.parts[decider.name], decider.stream(command.key)
+                    state = part.before(stream)
+                    part.settle(stream, reduce(decider.evolve, decider.decide(state, command), state))
+
+    # -- following the log ---------------------------------------------------------------------------------------------
+
+    def _image_changed(self, key: str, before: ImageState | None, after: ImageState | None) -> None:
+        if before is None or after is None or before.status is not after.status:
             self.revision += 1
-        for reference in old - new:
-            if self._by_reference.get(reference) == key:
-                del self._by_reference[reference]
-        for reference in new - old:
-            self._by_reference[reference] = key
-        old_indexes = before.indexes.keys() if before else set()
-        new_indexes = after.indexes.keys() if after else set()
-        for index in old_indexes - new_indexes:
-            self._by_index[index].discard(key)
-        for index in new_indexes - old_indexes:
-            self._by_index.setdefault(index, set()).add(key)
+        self._legacy_changed(key, before.legacy if before else _NO_RECORDS, after.legacy if after else _NO_RECORDS)
         self.layers.move(before.chain if before else (), after.chain if after else ())
         self.blobs.move(before.blobs if before else (), after.blobs if after else ())
         self.parents.move(_parents_of(before), _parents_of(after))
 
-    def lookup(self, text: str) -> ImageState | None:
-        """Find an image by name, digest or id. Returns None if there is none."""
-        if text.startswith("sha256:") and (state := self.get(text) or self._described_by(text)) is not None:
-            return state
-        if (state := self.get(f"sha256:{text}")) is not None:
-            return state
-        if _ID.fullmatch(text):  # Earlier versions loaded names that look like ids.
-            return None
-        reference = self._parsed(text)
-        if reference is not None:
-            key = self._by_reference.get(str(reference.with_default_tag()))
-            if key is None and reference.digest:
-                key = self._by_reference.get(f"{reference.repository}@{reference.digest}")
-            if key is not None:
-                return self.get(key)
-        if _HEX_PREFIX.fullmatch(text):
-            return self.by_prefix(f"sha256:{text.removeprefix('sha256:')}")
-        return None
+    def _legacy_changed(self, image_id: str, before: LegacyRecords, after: LegacyRecords) -> None:
+        for name in before.names.keys() | after.names.keys() if before.names is not after.names else ():
+            if before.names.get(name) is not after.names.get(name):
+                self._names.put(name, image_id, after.names.get(name))
+                self.revision += 1
+        if before.documents != after.documents:
+            for digest in before.all_documents().digests:
+                self._indexes.put(digest, image_id, None)
+                self._manifests.put(digest, image_id, None)
+            documents = after.all_documents()
+            for index in documents.indexes:
+                self._indexes.put(index.descriptor.digest, image_id, index)
+            for manifest in documents.manifests:
+                self._manifests.put(manifest.descriptor.digest, image_id, manifest)
 
-    def _described_by(self, digest: str) -> ImageState | None:
-        """Find an image by the digest of its index or manifest, which buildx writes to `--iidfile` if there is one."""
-        matches = self.of_index(digest) or [
-            state
-            for state in self
-            if (state.manifest is not None and state.manifest.digest == digest)
-            or any(name.endswith(f"@{digest}") for name in state.repository_digests)
-        ]
-        return min(matches, key=lambda state: (self._rank(state, Digest(digest)), not state.references), default=None)
+    def _name_changed(self, name: str, _before: ImageNameState | None, after: ImageNameState | None) -> None:
+        self.revision += 1
+        self._names.put(name, OWN_STREAM, after.target if after else None)
 
-    def _rank(self, state: ImageState, index: Digest) -> int:
-        return 0 if self._host is None else rank(state.with_platform_in(index).platform, self._host)
+    def _manifest_changed(self, digest: str, before: ManifestState | None, after: ManifestState | None) -> None:
+        self.revision += 1
+        self._indexes.put(digest, OWN_STREAM, (after or ABSENT).index)
+        self._manifests.put(digest, OWN_STREAM, (after or ABSENT).manifest)
+        self.blobs.move((before or ABSENT).blobs, (after or ABSENT).blobs)
 
-    def find(self, text: str) -> ImageState:
-        """Like `lookup`, for an image that must exist.
+    # -- from a text down to an image ----------------------------------------------------------------------------------
+
+    def resolve(self, text: str, platform: Platform | None = None) -> Resolved:
+        """Find what a name, a digest or an id means.
+
+        Args:
+            text: In this order: a full id, the digest of an index or a manifest, a name, or the beginning of an id.
+            platform: Choose the image for it. An image for an older variant, such as arm/v7 for arm64, is chosen only
+                if the index lists no better one. Without a platform, the image that best fits the host is chosen.
 
         Raises:
             Rejected: NOT_FOUND, with the message that makes the CLI pull; INVALID if the text is neither a name nor an
-                id.
+                id, or is the beginning of several ids.
         """
-        state = self.lookup(text)
-        if state is None:
+        default = self._look_up(text)
+        if default is None:
             name = text if _ID.fullmatch(text) else parse(text).with_default_tag().familiar
             raise Rejected(Reason.NOT_FOUND, f"No such image: {name}")
-        return state
+        if platform is None:
+            return default
+        choices = self.choices(default.target)
+        present = {choice.digest for choice in choices}
+        entries = default.index.entries if default.index else ()
+        absent = {entry.platform.normalized for entry in entries if entry.platform and entry.digest not in present}
+        for candidate in fallbacks(platform):
+            if matches := [choice for choice in choices if choice.platform.normalized == candidate]:
+                chosen = min(matches, key=lambda choice: choice.image.image_id != default.target.image_id)
+                return replace(chosen, name=default.name)
+            if candidate in absent:
+                break
+        raise Rejected(
+            Reason.NOT_FOUND,
+            f"image with reference {text} was found but its platform ({default.platform}) does not match the specified "
+            f"platform ({platform})",
+        )
+
+    def resolve_exactly(self, text: str, platform: Platform) -> Resolved:
+        """Like `resolve`, but never choose an image for an older variant."""
+        resolved = self.resolve(text, platform)
+        if resolved.platform.normalized != platform.normalized:
+            raise Rejected(Reason.NOT_FOUND, f"no image of {text} is for {platform}, only for {resolved.platform}")
+        return resolved
+
+    def resolve_image(self, image: ImageState, *texts: str) -> Resolved:
+        """Return the way to an image from the first text that leads to it, or else from its id. Names can move."""
+        for text in filter(None, texts):
+            with suppress(Rejected):
+                for choice in self.choices(self.resolve(text).target):
+                    if choice.image.image_id == image.image_id:
+                        return choice
+        return self._by_id(image)
+
+    def find(self, text: str) -> ImageState:
+        """Return the image that `resolve` chooses."""
+        return self.resolve(text).image
+
+    def lookup(self, text: str) -> ImageState | None:
+        """Like `find`, but return None if there is no such image."""
+        resolved = self._look_up(text)
+        return resolved.image if resolved else None
+
+    def named(self, name: str) -> Resolved | None:
+        """Resolve a canonical name. Returns None if it does not exist."""
+        target = self._names.get(name)
+        resolved = self.default_of(target) if target else None
+        return replace(resolved, name=name) if resolved else None
+
+    def choices(self, target: Target) -> list[Resolved]:
+        """Return the ways from a target to all its local images, in the order of the index."""
+        index = self._indexes.get(target.digest)
+        choices = []
+        for entry in index.entries if index else (Entry(digest=target.digest),):
+            image = self._image_of(entry)
+            if image is not None and image.image_id not in target.without:
+                manifest = self._manifests.get(entry.digest)
+                platform = _platform_in(entry, image)
+                choices.append(Resolved(target=target, index=index, manifest=manifest, image=image, platform=platform))
+        return choices
+
+    def default_of(self, target: Target) -> Resolved | None:
+        """Return the image that a target means without a platform; None if it has no local image."""
+
+        def preference(choice: Resolved) -> tuple[bool, int, bool]:
+            is_other = choice.image.image_id != target.image_id
+            return target.is_pinned and is_other, rank(choice.platform, self.host) if self.host else 0, is_other
+
+        choices = self.choices(target)
+        return choices[0] if len(choices) == 1 else min(choices, key=preference, default=None)
+
+    def attachments(self, index: StoredIndex) -> list[tuple[Entry, StoredManifest]]:
+        """Return the local entries of an index that are only saved and pushed: attestations, and artifacts."""
+        entries = (entry for entry in index.entries if self._image_of(entry) is None)
+        return [(entry, manifest) for entry in entries if (manifest := self._manifests.get(entry.digest))]
+
+    def manifest(self, digest: Digest) -> StoredManifest | None:
+        return self._manifests.get(digest)
+
+    def has_document(self, digest: Digest) -> bool:
+        """Return whether an index or a manifest with this digest is recorded."""
+        return (self._indexes.get(digest) or self._manifests.get(digest)) is not None
+
+    def _image_of(self, entry: Entry) -> ImageState | None:
+        """Return the ready image that an entry leads to."""
+        manifest = self._manifests.get(entry.digest)
+        image = self.get(manifest.config.digest if manifest else entry.digest)
+        if entry.subject is not None or image is None or image.status is not ImageStatus.READY:
+            return None
+        return image if manifest is None or len(manifest.layers) == len(image.layers) else None
+
+    def _look_up(self, text: str) -> Resolved | None:
+        if (image := self.get(text) or self.get(f"sha256:{text}")) is not None:
+            return self._by_id(image)
+        if _ID.fullmatch(text):  # Earlier versions loaded names that look like ids.
+            return self._by_digest(Digest(text)) if text.startswith("sha256:") else None
+        with suppress(Rejected):
+            reference = parse(text)
+            name = f"{reference.repository}@{reference.digest}" if reference.digest else reference.with_default_tag()
+            if resolved := self.named(str(name)):
+                return resolved
+        image = self.by_prefix(f"sha256:{text.removeprefix('sha256:')}") if _HEX_PREFIX.fullmatch(text) else None
+        return self._by_id(image) if image else None
+
+    def _by_id(self, image: ImageState) -> Resolved:
+        """Return the target of all names of an image, or else their common manifest, or else the image alone.
+
+        Anybody can write an index that lists an image, so a single name among several must not decide.
+        """
+        image_id = image.image_id
+        targets = dict.fromkeys(self._names[name] for name in self.names_of(image_id).all)
+        ways = list(filter(None, map(self.default_of, targets or [self.kept_target(image_id)])))
+        if len({way.target.digest for way in ways}) == 1 and ways[0].image.image_id == image_id:
+            return ways[0]
+        assert image.platform is not None, "an image that is there has a platform"
+        manifests = {way.manifest for way in ways if way.image.image_id == image_id}
+        manifest = manifests.pop() if len(manifests) == 1 else None
+        target = Target(digest=manifest.descriptor.digest, image_id=image_id) if manifest else image_alone(image_id)
+        return Resolved(target=target, index=None, manifest=manifest, image=image, platform=image.platform)
+
+    def _by_digest(self, digest: Digest) -> Resolved | None:
+        """Resolve the digest of an index or a manifest, which buildx writes to `--iidfile`."""
+        names = self._names.parents_of((digest,)) or [name for name in self._names if name.endswith(f"@{digest}")]
+        target = self._names[names[0]] if names else Target(digest=digest, image_id=ImageID(""))
+        return self.default_of(replace(target, is_pinned=False, without=()))
+
+    # -- from an image up to its names ---------------------------------------------------------------------------------
+
+    def names_leading_to(self, image_id: str) -> Names:
+        """Return the names that have an image for any platform."""
+
+        @cache
+        def has_image(target: Target) -> bool:
+            return any(choice.image.image_id == image_id for choice in self.choices(target))
+
+        return Names.of(name for name in self._names_above(image_id) if has_image(self._names[name]))
+
+    def names_of(self, image_id: str) -> Names:
+        """Return the names for which an image is listed: those that mean it without a platform."""
+
+        @cache
+        def means_image(target: Target) -> bool:
+            resolved = self.default_of(target)
+            return resolved is not None and resolved.image.image_id == image_id
+
+        return Names.of(name for name in self._names_above(image_id) if means_image(self._names[name]))
+
+    def _names_above(self, image_id: str) -> list[str]:
+        below = [image_id, *self._manifests.parents_of((image_id,))]
+        names = self._names.parents_of((*below, *self._indexes.parents_of(below)))
+        return [name for name in names if not name.startswith("sha256:")]
+
+    def kept_target(self, image_id: ImageID) -> Target:
+        """Return the target that an image has while it has no name."""
+        return self._names.get(image_id) or image_alone(image_id)
+
+    def legacy_owners(self, name: str) -> list[ImageID]:
+        """Return the images to which version 0.5 or earlier has given a name that has not changed since."""
+        return list(map(ImageID, self._names.legacy_origins(name)))
+
+    def names_in(self, repository: str) -> list[Reference]:
+        """Return the tags and digests of a repository, such as `docker.io/library/alpine`."""
+        prefixes = (f"{repository}:", f"{repository}@")
+        names = (parse(name) for name in self._names if name.startswith(prefixes))
+        return [name for name in names if name.repository == repository]
+
+    def is_other_platform(self, image_id: str) -> bool:
+        """Return whether an image is listed for no name, but is a platform of one."""
+        return not self.names_of(image_id).all and bool(self.names_leading_to(image_id).all)
+
+    def is_dangling(self, image_id: str) -> bool:
+        """Return whether no tag leads to an image, and it is not just a platform of a repository digest."""
+        return not (self.names_leading_to(image_id).tags or self.is_other_platform(image_id))
+
+    def indexes_of(self, image_id: str) -> list[StoredIndex]:
+        """Return the indexes that list an image."""
+        digests = self._indexes.parents_of((image_id, *self._manifests.parents_of((image_id,))))
+        return [self._indexes[digest] for digest in digests]
+
+    def images_in(self, index: StoredIndex) -> list[ImageState]:
+        return list(filter(None, map(self._image_of, index.entries)))
+
+    def documents_of(self, image_id: str) -> Documents:
+        """Return the manifests and indexes that lead to an image, and the attachments of those indexes."""
+        indexes = self.indexes_of(image_id)
+        manifests = [self._manifests[digest] for digest in self._manifests.parents_of((image_id,))]
+        manifests += [manifest for index in indexes for _, manifest in self.attachments(index)]
+        return Documents(indexes=tuple(indexes), manifests=tuple(dict.fromkeys(manifests)))
+
+    def documents_only_of(self, image_id: str, deleted: Collection[str]) -> Documents:
+        """Return those of an image's documents that go when the images `deleted`, including this one, are deleted."""
+
+        @cache
+        def stays(index: str) -> bool:
+            return any(image.image_id not in deleted for image in self.images_in(self._indexes[index]))
+
+        def goes(manifest: StoredManifest) -> bool:
+            if not self.is_gone(manifest.config.digest):
+                return manifest.config.digest in deleted
+            return not any(map(stays, self._indexes.parents_of((manifest.descriptor.digest,))))
+
+        documents = self.documents_of(image_id)
+        indexes = tuple(index for index in documents.indexes if not stays(index.descriptor.digest))
+        return Documents(indexes=indexes, manifests=tuple(filter(goes, documents.manifests)))
+
+    def blobs_of(self, image: ImageState) -> frozenset[Digest]:
+        """Return all blobs that any way to an image has, for a task that holds it."""
+        return image.blobs | self.documents_of(image.image_id).blobs
+
+    # -- where images came from ----------------------------------------------------------------------------------------
 
     def lineage(self, state: ImageState) -> list[ImageState]:
         """Return an image, its parent, and so on, each once."""
@@ -132,83 +424,6 @@ class Images(States[ImageState]):
         """Return whether the image is removed or being removed."""
         state = self.get(image_id)
         return state is None or state.status is ImageStatus.REMOVING
-
-    def owner(self, reference: str) -> str:
-        """Return the id of the image with this canonical reference, or ""."""
-        return self._by_reference.get(reference, "")
-
-    def names_in(self, repository: str) -> list[Reference]:
-        """Return the tags and digests of a repository, such as `docker.io/library/alpine`."""
-        prefixes = (f"{repository}:", f"{repository}@")
-        names = (parse(name) for name in self._by_reference if name.startswith(prefixes))
-        return [name for name in names if name.repository == repository]
-
-    def of_index(self, index: str) -> list[ImageState]:
-        """Return the local images of an index, oldest first."""
-        states = [self.get(key) for key in self._by_index.get(index, ())]
-        return sorted((state for state in states if state is not None), key=lambda state: state.added_at)
-
-    def index_of(self, state: ImageState, text: str) -> Digest:
-        """Return the index that a user's reference to an image stands for, or "".
-
-        Anybody can write an index that lists an image. So an id stands for an index only if the image is in no other,
-        and all its names refer to this one.
-        """
-        if (index := self._index_of_name(state, text)) is not None:
-            return index
-        named = {state.tagged_indexes.get(name, NO_DIGEST) for name in state.references}
-        named |= {Digest(name.partition("@")[2]) for name in state.repository_digests}
-        return named.pop() if len(named) == 1 and named == set(state.indexes) else NO_DIGEST
-
-    def _index_of_name(self, state: ImageState, text: str) -> Digest | None:
-        """Like `index_of`, but return None unless the text is a name of the image or the digest of its index."""
-        if text in state.indexes:
-            return Digest(text)
-        reference = self._parsed(text)
-        if reference is not None:
-            name = str(reference.with_default_tag())
-            if name in state.references:
-                return state.tagged_indexes.get(name, NO_DIGEST)
-            if f"{reference.repository}@{reference.digest}" in state.repository_digests:
-                digest = Digest(reference.digest)
-                return digest if digest in state.indexes else NO_DIGEST
-        return None
-
-    def as_named(self, state: ImageState, text: str) -> ImageState:
-        """Return an image with the blobs and the variant that came with a name, or with the digest of an index.
-
-        The image's own are those with which it came first, from anybody. They stay for an id, or a name that has moved.
-        """
-        index = self._index_of_name(self.lookup(text) or state, text) if state.indexes else None
-        if index is None or index not in state.indexes:
-            return state
-        return state.as_in(index).with_platform_in(index)
-
-    def for_platform(self, text: str, platform: Platform) -> ImageState:
-        """Like `find`, but choose the index's local image for the platform, or for one of its fallbacks."""
-        state = self.find(text)
-        index = self.index_of(state, text)
-        members = (local.with_platform_in(index) for local in (state, *self.of_index(index)))
-        local_images = [local for local in members if not local.is_second_choice(index, platform)]
-        platforms: dict[Platform, ImageState] = {
-            local.platform.normalized: local for local in reversed(local_images) if local.platform is not None
-        }
-        for candidate in fallbacks(platform):
-            image = platforms.get(candidate)
-            if image is not None and image.status is ImageStatus.READY:
-                return image
-        raise Rejected(
-            Reason.NOT_FOUND,
-            f"image with reference {text} was found but its platform ({state.platform}) does not match the specified "
-            f"platform ({platform})",
-        )
-
-    def for_exact_platform(self, text: str, platform: Platform) -> ImageState:
-        """Like `for_platform`, without the fallbacks."""
-        state = self.for_platform(text, platform)
-        if state.platform is None or state.platform.normalized != platform.normalized:
-            raise Rejected(Reason.NOT_FOUND, f"no image of {text} is for {platform}, only for {state.platform}")
-        return state
 
     def last_base(self, reference: Reference, platform: Platform) -> tuple[ImageState, BaseImage] | None:
         """Return the image that a build last fetched for a reference and a platform, if it still exists."""
@@ -223,21 +438,6 @@ class Images(States[ImageState]):
         )
         return max(candidates, key=lambda candidate: candidate[1].fetched_at, default=None)
 
-    def main_index(self, state: ImageState, text: str = "") -> Digest:
-        """Return the index that the image's names stand for, or "".
-
-        If there are several, `text` decides if it is one of the names, and otherwise the first name does.
-        """
-        reference = self._parsed(text) if text else None
-        if reference is not None and self.owner(str(reference.with_default_tag())) == state.image_id:
-            return self.index_of(state, text)
-        named = (state.tagged_indexes.get(name, NO_DIGEST) for name in sorted(state.references))
-        by_digest = (Digest(name.partition("@")[2]) for name in sorted(state.repository_digests))
-        for index in (*named, *by_digest):
-            if index in state.indexes:
-                return index
-        return NO_DIGEST
-
     def repositories_of(self, state: ImageState) -> list[str]:
         """Return the repositories that the image was pulled from or pushed to, alone or in an index, sorted."""
         return sorted({source.partition("@")[0] for source in self.sources_of(state)})
@@ -246,40 +446,21 @@ class Images(States[ImageState]):
         """Return all repository digests that the image, or an index with it, has ever had."""
         index_sources = (
             source
-            for index in state.indexes
-            for member in self.of_index(index)
-            for source in member.sources
-            if source.endswith(f"@{index}")
+            for index in self.indexes_of(state.image_id)
+            for other in self.images_in(index)
+            for source in other.sources
+            if source.endswith(f"@{index.descriptor.digest}")
         )
         return state.sources.union(index_sources)
 
-    def is_dangling(self, state: ImageState) -> bool:
-        """Whether no tag leads to the image, also not through an index, and it is no part of an index with a digest."""
-        in_tagged_index = any(
-            index in other.tagged_indexes.values() for index in state.indexes for other in self.of_index(index)
-        )
-        return not (state.references or in_tagged_index or self.is_part(state))
 
-    def is_part(self, state: ImageState) -> bool:
-        """Whether the image has no name of its own and belongs to an index that has one."""
-        return not (state.references or state.repository_digests) and self.is_in_index_of_another(state)
-
-    def is_in_index_of_another(self, state: ImageState) -> bool:
-        """Whether a name of another image refers to an index that contains this one."""
-        return any(
-            index in other.tagged_indexes.values()
-            or any(name.endswith(f"@{index}") for name in other.repository_digests)
-            for index in state.indexes
-            for other in self.of_index(index)
-            if other.image_id != state.image_id
-        )
-
-    @staticmethod
-    def _parsed(text: str) -> Reference | None:
-        try:
-            return parse(text)
-        except Rejected:
-            return None
+def _platform_in(entry: Entry, image: ImageState) -> Platform:
+    """Take only the variant from an index. Often nothing else tells arm/v6 from arm/v7."""
+    assert image.platform is not None, "an image that is there has a platform"
+    stated = entry.platform
+    if stated is None or not stated.variant or stated.architecture != image.platform.architecture:
+        return image.platform
+    return replace(image.platform, variant=stated.variant)
 
 
 def _parents_of(state: ImageState | None) -> tuple[str, ...]:

@@ -51,7 +51,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     def all(self) -> tuple[Projection, ...]:
         return (
             self.containers,
-            self.images,
+            *self.images.parts.values(),
             self.networks,
             self.volumes,
             self.snapshots,

@@ -29,12 +29,14 @@ def _diff(invocation: Invocation) -> int:
     if start.position > end.position:
         raise UsageError(f"{arguments.before} comes after {arguments.after}")
     deciders = [decider for decider in EVERY_DECIDER if arguments.all or decider.name in DEFAULT_KINDS]
+    kinds = {decider.name for decider in deciders}
     changes = []
     for log in invocation.per_log:
         before = living_at(log.reader, deciders, log.locate(start).position)
         after = living_at(log.reader, deciders, log.locate(end).position)
         prefix = log.log_name and f"{log.log_name}: "
-        changes += [replace(change, label=prefix + change.label) for change in between(before, after)]
+        shown = (change for change in between(before, after) if change.stream.partition(":")[0] in kinds)
+        changes += [replace(change, label=prefix + change.label) for change in shown]
     if arguments.json:
         invocation.print_json(plain(changes))
     else:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence, Set
 
 from engine.aggregates.decider import Event, Recorded
-from engine.aggregates.image import content, image, transfer
+from engine.aggregates.image import content, image, legacy, manifest, transfer
 from engine.aggregates.values.image.reference import familiar
 from engine.lib.printable import abridged
 from replay.explain.explanation import Explanation, steps
@@ -56,8 +56,14 @@ def mentioned(event: Event) -> frozenset[str]:
             parts = [part.digest for part in (event.config, event.manifest) if part is not None]
             layers = (digest for layer in event.layers for digest in (layer.diff_id, layer.chain_id, layer.blob.digest))
             return frozenset((*parts, *layers))
-        case image.ImageIndexed():
+        case legacy.ImageIndexed():
             return frozenset((event.index.digest, event.manifest.digest))
+        case manifest.ManifestRecorded():
+            return frozenset(blob.digest for blob in event.manifest.blobs)
+        case manifest.IndexRecorded():
+            return frozenset((event.index.descriptor.digest,))
+        case image.ImageRemoveRequested():
+            return frozenset(event.blobs)
         case image.LayerCompressed():
             return frozenset((event.layer, event.blob.digest))
         case image.ImageRemoved() | content.ContentDiscarded() | transfer.ContentLeased():
@@ -117,7 +123,7 @@ def _users(engine_state: StateAt, digest: str) -> Iterator[str]:
         layer_ids = {
             layer_id for layer in state.layers for layer_id in (layer.diff_id, layer.chain_id, layer.blob.digest)
         }
-        if digest in layer_ids | state.blobs:
+        if digest in layer_ids | engine_state.images.blobs_of(state):
             chains |= {layer.chain_id for layer in state.layers if digest in (layer.diff_id, layer.chain_id)}
             yield engine_state.label(f"image:{state.image_id}")
     for state in engine_state.living("container"):

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, pairwise
 
 from engine.aggregates import volume
+from engine.aggregates.catalog import IMAGE
 from engine.aggregates.container import decide as container
 from engine.aggregates.container.events import ContainerDisconnectRequested, ContainerRemoveRequested
 from engine.aggregates.decider import Recorded
@@ -97,20 +98,24 @@ def _volume_removal(log: Log, events: Sequence[Recorded], times: LocalTime) -> s
 def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     events = [candidate for candidate in log.history(stream) if not isinstance(candidate.event, UnknownEvent)]
     state = image.DECIDER.initial(events[0].key)
-    last_tag = last_reference = ""
+    tags: set[str] = set()
+    name = short(state.image_id.removeprefix("sha256:"))
     for recorded in events:
         state = image.DECIDER.evolve(state, recorded.event)
-        last_reference = max(map(familiar, state.references), default=last_reference)
-        last_tag = max((familiar(name) for name in state.references if "@" not in name), default=last_tag)
-    name = last_tag or last_reference or short(state.image_id.removeprefix("sha256:"))
+        if isinstance(recorded.event, image.ImageTagged):
+            tags.add(familiar(recorded.event.reference))
+        elif isinstance(recorded.event, image.ImageUntagged):
+            tags.discard(familiar(recorded.event.reference))
+        name = max(tags, default=name)
     added = next((candidate for candidate in reversed(events) if isinstance(candidate.event, image.ImageAdded)), None)
     if added is None:
         text = f"image {name} was never complete."
     elif state.status is image.ImageStatus.READY:
         assert isinstance(added.event, image.ImageAdded)
-        containers = living_at(log, [container.DECIDER], log.head).living("container")
-        users = sorted(user.name for user in containers if user.image_id == state.image_id)
-        first, *others = [*map(familiar, sorted(state.references))] or [f"{name} (without a name)"]
+        now = living_at(log, [container.DECIDER, IMAGE], log.head)
+        users = sorted(user.name for user in now.living("container") if user.image_id == state.image_id)
+        current_tags = now.images.names_leading_to(state.image_id).tags
+        first, *others = [*map(familiar, current_tags)] or [f"{name} (without a name)"]
         title = f"{first} (also {', '.join(others)})" if others else first
         how = f" by {added.event.origin}" if added.event.origin else ""
         used = _users_sentence(users, "uses it", "use it")

@@ -51,7 +51,10 @@ def between(earlier: StateAt, later: StateAt) -> list[Change]:
 
 def _living_states(engine_state: StateAt) -> dict[str, Any]:
     """Return the existing objects as plain values, by stream."""
-    return {stream: plain(state) for stream, state in engine_state.states.items() if not engine_state.ended(stream)}
+    living = {stream: plain(state) for stream, state in engine_state.states.items() if not engine_state.ended(stream)}
+    for image in engine_state.images:
+        living[f"image:{image.image_id}"]["names"] = list(engine_state.images.names_of(image.image_id).all)
+    return living
 
 
 def fields_between(before: dict[str, Any], after: dict[str, Any]) -> Iterator[FieldChange]:

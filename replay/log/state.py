@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates.catalog import ALL_DECIDERS, IMAGE, IMAGE_NAME, MANIFEST
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded
 from engine.aggregates.image.image import ImageState
+from engine.aggregates.image.name import ImageNameState
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.swarm.config import ConfigState
 from engine.aggregates.swarm.network import SwarmNetworkState
@@ -22,6 +23,7 @@ from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.archive import states
 from engine.eventlog.codec import LogError
+from engine.projections.images import Images
 from replay.log.reader import LogReader, UnknownEvent
 
 NAMED_KINDS = (
@@ -72,6 +74,7 @@ class StateAt:
     Attributes:
         position: The position of the last folded event.
         states: The states, by stream.
+        images: The images with their names and manifests, as far as their aggregates are folded.
         names: The names by stream, oldest first. The last is one that the object still has, if it has any.
     """
 
@@ -80,6 +83,7 @@ class StateAt:
         self._tolerant = tolerant
         self.position = 0
         self.states: dict[str, Any] = {}
+        self.images = Images()
         self.names: dict[str, dict[str, None]] = {}
         self.skipped: list[Recorded] = []
         """Events that are not in the states: unknown to this version, or, if tolerant, impossible at their position."""
@@ -105,9 +109,17 @@ class StateAt:
                     self.skipped.append(recorded)
                     continue
                 raise LogError(f"position {recorded.position}: {error} (see `replay verify`)") from error
-            self.states[stream] = state
-            self._note_names(stream, self.names_now(state))
+            self.put(stream, state)
         return self
+
+    def put(self, stream: str, state: Any) -> None:
+        """Take the newest state of a stream."""
+        self.states[stream] = state
+        if (part := self.images.parts.get(stream.partition(":")[0])) is not None:
+            part.settle(stream, state)
+        if isinstance(state, ImageNameState) and (named := self.images.named(_key(stream))):
+            stream, state = f"image:{named.image.image_id}", named.image
+        self._note_names(stream, self.names_now(state))
 
     def _note_names(self, stream: str, current: tuple[str, ...]) -> None:
         if not current:
@@ -118,9 +130,11 @@ class StateAt:
             names[current[-1]] = names.pop(current[-1])
 
     def names_now(self, state: object) -> tuple[str, ...]:
-        """Like `names_of`. A task is named after its service: `web.1`."""
+        """Like `names_of`, also for images. A task is named after its service: `web.1`."""
         if isinstance(state, TaskState) and (service := self.states.get(f"service:{state.service_id}")):
             return (f"{service.name}.{state.slot}",)
+        if isinstance(state, ImageState):
+            return tuple(map(familiar, self.images.names_of(state.image_id).tags))
         return names_of(state)
 
     def ended(self, stream: str) -> bool:
@@ -193,14 +207,18 @@ def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int
     """Like `state_at`, but start from the last state snapshot, so that earlier events need not be folded.
 
     The result has only these aggregates, and lacks the objects that ended before the snapshot, and former names.
+    Images come with their names and manifests.
     """
+    if IMAGE in deciders:
+        deciders = [*deciders, *(decider for decider in (IMAGE_NAME, MANIFEST) if decider not in deciders)]
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
     log_deciders = SWARM_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
     living = states.live_states_at(
         reader.archive, [candidate for candidate in deciders if candidate in log_deciders], position
     )
     engine_state = StateAt({decider.name: decider for decider in deciders})
-    engine_state.states = living.states
+    for stream, state in living.states.items():
+        engine_state.put(stream, state)
     engine_state.names = {
         stream: dict.fromkeys(engine_state.names_now(state)) for stream, state in living.states.items()
     }
@@ -219,8 +237,6 @@ def names_of(state: Any) -> tuple[str, ...]:
             return (state.name,)
         case NodeState() | SecretState() | ConfigState() | ServiceState() | SwarmNetworkState() | ClusterVolumeState():
             return (state.name,) if state.name else ()
-        case ImageState():
-            return tuple(familiar(reference) for reference in sorted(state.references))
         case _:
             return ()
 

@@ -13,7 +13,8 @@ from engine.aggregates.builder.build import BuildEgressCounted
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
-from engine.aggregates.image import content, image, transfer
+from engine.aggregates.image import content, image, manifest, transfer
+from engine.aggregates.image import name as image_name
 from engine.aggregates.network import grants, network, ports
 from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, imports, names, segment
 from engine.aggregates.system.refusal import RequestRefused
@@ -204,6 +205,12 @@ def _own_sentence(event: Event) -> str:
             return f"tagged {familiar(event.reference)}"
         case image.ImageUntagged():
             return f"untagged {familiar(event.reference)}"
+        case image_name.ImageNameSet(target=target):
+            return f"refers to {short(target.digest)}"
+        case manifest.ManifestRecorded():
+            return f"recorded, layers: {len(event.manifest.layers)}"
+        case manifest.IndexRecorded():
+            return f"recorded as an index, entries: {len(event.index.entries)}"
         case image.ImageRemoved():
             return f"removed, and with it {len(event.layers)} layers and {len(event.blobs)} blobs"
         case content.ContentDiscarded():

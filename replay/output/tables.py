@@ -6,7 +6,6 @@ import msgspec
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.image.image import ImageState
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import short
@@ -51,10 +50,12 @@ def containers(engine_state: StateAt, now_ns: int, *, all_: bool) -> Table:
 def images(engine_state: StateAt, now_ns: int) -> Table:
     rows = []
     for state in sorted(engine_state.living("image"), key=lambda state: state.created_at, reverse=True):
+        if engine_state.images.is_other_platform(state.image_id):
+            continue
         created = f"{human_duration(now_ns - state.created_at)} ago" if state.created_at else "N/A"
         rows += [
             (repository, tag, short(state.image_id), created, human_size(state.size))
-            for repository, tag in _tags(state)
+            for repository, tag in _tags(engine_state.images.names_of(state.image_id).tags)
         ]
     return Table(columns=("REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"), rows=tuple(rows))
 
@@ -119,6 +120,6 @@ def _port(host_ip: str, host_port: int, container_port: int, protocol: str) -> s
     return f"{address}:{host_port}->{container_port}/{protocol}"
 
 
-def _tags(state: ImageState) -> list[tuple[str, str]]:
-    references: list[Reference] = [parse(text) for text in sorted(state.references)]
+def _tags(tags: tuple[str, ...]) -> list[tuple[str, str]]:
+    references: list[Reference] = [parse(text) for text in tags]
     return [(reference.familiar_name, reference.tag) for reference in references] or [("<none>", "<none>")]

@@ -177,7 +177,7 @@ class LaneBuilder:
                 lane = self._lane(stream)
                 if lane is not None and self._lanes[lane].stream == stream:
                     self._lanes[lane].status = self._status(state)
-                    self._lanes[lane].says = _facts(state)
+                    self._lanes[lane].says = _facts(state, engine_state)
 
     def add_events(self, events: Iterable[Recorded]) -> None:
         for recorded in events:
@@ -263,7 +263,7 @@ class LaneBuilder:
             cause=int(cause[1]) if cause else 0,
             asked="" if cause else recorded.cause.causation,
             status="" if ended or state is None else self._status(state),
-            says=() if ended or state is None else _facts(state),
+            says=() if ended or state is None else _facts(state, self._engine_state),
             ended=ended,
             bad=bad,
         )
@@ -309,11 +309,11 @@ def status_of(state: Any) -> str:
     )
 
 
-def _facts(state: Any) -> tuple[tuple[str, str], ...]:
-    return tuple((key, value) for key, value in _all_facts(state) if value not in ("", "0"))
+def _facts(state: Any, engine_state: StateAt) -> tuple[tuple[str, str], ...]:
+    return tuple((key, value) for key, value in _all_facts(state, engine_state) if value not in ("", "0"))
 
 
-def _all_facts(state: Any) -> Iterable[tuple[str, str]]:
+def _all_facts(state: Any, engine_state: StateAt) -> Iterable[tuple[str, str]]:
     """Yield other facts about an object."""
     match state:
         case ContainerState():
@@ -341,7 +341,7 @@ def _all_facts(state: Any) -> Iterable[tuple[str, str]]:
             yield "availability", state.spec.availability.value
             yield "address", state.address
         case ImageState():
-            yield "names", ", ".join(map(familiar, sorted(state.references)))
+            yield "names", ", ".join(engine_state.names_now(state))
         case VolumeState():
             yield "driver", state.driver
             yield "users", str(len(state.references))

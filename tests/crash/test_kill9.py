@@ -186,7 +186,7 @@ def check_others(world: StateAt, client: Client) -> None:
     present = {state.name for state in world.living("volume")}
     for thing in client.volumes.values():
         agree(thing, thing.name in present)
-    present = {name for state in world.living("image") for name in state.references}
+    present = {name for state in world.images for name in world.images.names_of(state.image_id).tags}
     for thing in client.images.values():
         agree(thing, {thing.name, f"docker.io/library/{thing.name}"} & present != set())
 

@@ -130,7 +130,7 @@ def restart(engine: Engine) -> None:
 def check(engine: Engine, clients: list[ImageClient]) -> None:
     world = settled_without_leaks(engine)
     check_content(engine, world)
-    present = {name for state in world.living("image") for name in state.references}
+    present = {name for state in world.images for name in world.images.names_of(state.image_id).tags}
     for client in clients:
         for thing in client.images.values():
             agree(thing, bool({thing.name, f"docker.io/library/{thing.name}"} & present))

@@ -28,6 +28,7 @@ from engine.aggregates.image.image import AddImage
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import OCI_CONFIG, Descriptor
 from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import image_alone
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import Peer
 from engine.builder.facade import Builder
@@ -36,7 +37,8 @@ from engine.config.disk import DiskConfig
 from engine.daemon.engine import Engine
 from engine.daemon.reactors import Loaders
 from engine.lib.errors import DriverError
-from engine.planning import transactions
+from engine.planning.image.names import change_names
+from engine.projections.images import Images
 from engine.swarm.node.membership import Membership
 from tests.simulation.disk import Files
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
@@ -77,10 +79,9 @@ def image_of(config: bytes, reference: str, now_ns: int) -> tuple[Command, ...]:
         created_at=0,
         layers=(),
         config=Descriptor(media_type=OCI_CONFIG, digest=Digest(image_id), size=len(config)),
-        manifest=None,
         labels={},
     )
-    return (add, *transactions.tag(image_id, reference, "", now_ns))
+    return (add, *change_names(Images(), {reference: image_alone(image_id)}, now_ns))
 
 
 @dataclass

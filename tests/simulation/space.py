@@ -43,7 +43,7 @@ def wrong_collections(events: Iterable[Recorded]) -> Iterator[str]:
     containers: dict[str, str] = {}
     for recorded in events:
         key, is_freeing = recorded.key, recorded.cause.actor == "reactor:disk"
-        if is_freeing and recorded.kind not in ("disk", "image", "name", "build_cache"):
+        if is_freeing and recorded.kind not in ("disk", "image", "image_name", "manifest", "build_cache"):
             yield f"position {recorded.position}: {recorded.stream} is changed to free space"
         match recorded.event:
             case image.ImageAdded(origin=origin):

@@ -279,6 +279,16 @@ def ledgers(world: StateAt) -> Iterator[str]:
     for stream, state in world.states.items():
         if stream.startswith("name:") and state.owner and state.owner not in owners:
             yield f"{stream} is owned by {state.owner[:12]}, which is gone"
+    yield from _loose_image_records(world)
+
+
+def _loose_image_records(world: StateAt) -> Iterator[str]:
+    images = world.images
+    for name in images.parts["image_name"].keys():  # noqa: SIM118 - iterating over a projection yields its states
+        if images.named(name) is None:
+            yield f"the name {name} leads to no image"
+    needed = {digest for image in images for digest in images.documents_of(image.image_id).digests}
+    yield from (f"manifest {digest} belongs to no image" for digest in set(images.parts["manifest"].keys()) - needed)
 
 
 # -- disk --------------------------------------------------------------------------------------------------------------
@@ -320,7 +330,7 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     blobs: set[str] = set()
     for image in world.living("image"):
         layers.update(image.chain)
-        blobs.update(image.blobs)
+        blobs.update(world.images.blobs_of(image))
     for record in world.living("kept"):
         if record.held_image is not None:
             layers.update(record.held_image.chain)

@@ -1,25 +1,28 @@
-"""An image: identified by the digest of its configuration, named by references, made of layers that images can share.
+"""An image: identified by the digest of its configuration, and made of layers that images can share.
 
 The event holds what lists and decisions need. The configuration itself, with its environment, stays in its blob. Which
 layers and blobs may be deleted is computed from all images and containers, not counted.
+
+Names (name.py) and manifests (manifest.py) have their own streams. The events about tags here are only the history.
 """
 
 from __future__ import annotations
 
 import enum
-import itertools
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Retention
+from engine.aggregates.image.legacy import ImageIndexed, LegacyRecords
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.aggregates.values.image.signature import Signature
+from engine.aggregates.values.image.target import StoredManifest
 from engine.lib.errors import Reason, Rejected
 
 BUILDS_KEPT = 16
@@ -72,7 +75,6 @@ class AddImage(ImageCommand, frozen=True, kw_only=True):
     Attributes:
         at: When it was added here, in ns.
         created_at: The creation time from the image's configuration, in ns; 0 if unknown.
-        manifest: None if the image never had one.
     """
 
     at: int
@@ -80,7 +82,6 @@ class AddImage(ImageCommand, frozen=True, kw_only=True):
     created_at: int
     layers: tuple[ImageLayer, ...]
     config: Descriptor
-    manifest: Descriptor | None
     labels: Mapping[str, str]
     parent: ImageID = ImageID("")
     origin: str = ""
@@ -90,27 +91,33 @@ class AddImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class TagImage(ImageCommand, frozen=True, kw_only=True):
-    """Give an image a tag, which it may have already. The same transaction must move the name (system/names.py).
+    """Note that a tag leads to the image, in the transaction that sets the name.
 
     Attributes:
         reference: The canonical reference, with a tag.
-        index: The digest of the index that the name refers to, if it refers to one.
+        target: The digest that the tag refers to.
     """
 
     at: int
     reference: str
-    index: Digest = Digest("")
+    target: Digest
 
 
 class UntagImage(ImageCommand, frozen=True, kw_only=True):
-    """Remove a tag or a repository digest, given in its canonical form. For `implied`, see `ImageUntagged`."""
+    """Note that a name, in its canonical form, no longer leads to the image. For `implied`, see `ImageUntagged`."""
 
     reference: str
     implied: bool = False
 
 
-class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
-    """Record the digest that a repository has for the image: `docker.io/library/alpine@sha256:...`."""
+class DropLegacyName(ImageCommand, frozen=True, kw_only=True):
+    """See `LegacyNameDropped`."""
+
+    reference: str
+
+
+class RecordSource(ImageCommand, frozen=True, kw_only=True):
+    """Record a digest that a repository has for the image: `docker.io/library/alpine@sha256:...`."""
 
     reference: str
 
@@ -131,18 +138,6 @@ class RecordSignature(ImageCommand, frozen=True, kw_only=True):
     """A pull has verified a signature that the image policy requires."""
 
     signature: Signature
-
-
-class RecordIndex(ImageCommand, frozen=True, kw_only=True):
-    """The image is part of an index, with this manifest. All blobs are stored. See `Membership`."""
-
-    index: Descriptor
-    manifest: Descriptor
-    layers: tuple[Descriptor, ...] = ()
-    attestations: tuple[Descriptor, ...] = ()
-    platform: Platform | None = None
-    better_platforms: tuple[Platform, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
@@ -166,8 +161,11 @@ class NoteImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class RemoveImage(ImageCommand, frozen=True, kw_only=True):
+    """See `ImageRemoveRequested`. The same transaction must remove the names that lead only to this image."""
+
     at: int
     unused_ns: int = 0
+    blobs: tuple[Digest, ...] = ()
 
 
 class ReportImageRemoved(ImageCommand, frozen=True, kw_only=True):
@@ -178,6 +176,8 @@ class ReportImageRemoved(ImageCommand, frozen=True, kw_only=True):
 
 
 class ImageAdded(Event, frozen=True, kw_only=True):
+    """The image is complete. Only versions up to 0.5 have recorded its first `manifest` here."""
+
     NAME: ClassVar[str] = "image.added"
     at: int
     platform: Platform
@@ -199,11 +199,17 @@ class ImageBuilt(Event, frozen=True, kw_only=True):
 
 
 class ImageTagged(Event, frozen=True, kw_only=True):
-    """The image has got a tag. `index` is the digest of the index that the tag refers to, or ""."""
+    """The image has got a tag.
+
+    Attributes:
+        target: The digest that the tag refers to. Up to version 0.5 it is "", and the event itself creates the name.
+        index: Up to version 0.5, the digest of the index that the tag refers to, or "".
+    """
 
     NAME: ClassVar[str] = "image.tagged"
     at: int
     reference: str
+    target: Digest = Digest("")
     index: Digest = Digest("")
 
 
@@ -219,7 +225,23 @@ class ImageUntagged(Event, frozen=True, kw_only=True):
     implied: bool = False
 
 
+class LegacyNameDropped(Event, frozen=True, kw_only=True):
+    """A name that version 0.5 or earlier has given to the image has its own stream from now on."""
+
+    NAME: ClassVar[str] = "image.legacy_name_dropped"
+    reference: str
+
+
+class SourceRecorded(Event, frozen=True, kw_only=True):
+    """The image was pulled or pushed with this repository digest."""
+
+    NAME: ClassVar[str] = "image.source_recorded"
+    reference: str
+
+
 class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
+    """Up to version 0.5: like `image.source_recorded`, and the repository digest becomes a name of the image."""
+
     NAME: ClassVar[str] = "image.repository_digest_recorded"
     reference: str
 
@@ -245,19 +267,6 @@ class SignatureVerified(Event, frozen=True, kw_only=True):
     signature: Signature
 
 
-class ImageIndexed(Event, frozen=True, kw_only=True):
-    """The image is part of an index. The fields are those of `Membership`."""
-
-    NAME: ClassVar[str] = "image.indexed"
-    index: Descriptor
-    manifest: Descriptor
-    layers: tuple[Descriptor, ...] = ()
-    attestations: tuple[Descriptor, ...] = ()
-    platform: Platform | None = None
-    better_platforms: tuple[Platform, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
-
-
 class LayerCompressed(Event, frozen=True, kw_only=True):
     """The uncompressed blob with the digest `layer` now also exists as the compressed `blob`."""
 
@@ -275,11 +284,17 @@ class ImageNoted(Event, frozen=True, kw_only=True):
 
 
 class ImageRemoveRequested(Event, frozen=True, kw_only=True):
-    """The image is to be deleted. If the engine does that to free space, `unused_ns` says how long it was unused."""
+    """The image is to be deleted.
+
+    Attributes:
+        unused_ns: If the engine deletes it to free space, how long it was unused.
+        blobs: The blobs of the manifests and indexes that go with it.
+    """
 
     NAME: ClassVar[str] = "image.remove_requested"
     at: int
     unused_ns: int = 0
+    blobs: tuple[Digest, ...] = ()
 
 
 class ImageRemoved(Event, frozen=True, kw_only=True):
@@ -293,6 +308,8 @@ ImageEvent = (
     | ImageBuilt
     | ImageTagged
     | ImageUntagged
+    | LegacyNameDropped
+    | SourceRecorded
     | RepositoryDigestRecorded
     | ImageParentRecorded
     | ImageFetchedForBuild
@@ -316,6 +333,8 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageBuilt): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, LegacyNameDropped): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, SourceRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageParentRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageFetchedForBuild): (ImageStatus.READY, "images reactor"),
@@ -328,58 +347,19 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
 }
 
 
-class Membership(msgspec.Struct, frozen=True, kw_only=True):
-    """An index that contains the image.
-
-    A further manifest with which the image arrives alone, as in another compression, counts as an index with one entry:
-    names refer to it in the same way. See `is_single_manifest`.
-
-    Attributes:
-        manifest: The image's manifest in that index.
-        layers: The blobs that this manifest names, lowest first. They may be missing if the image had this manifest
-            before the index arrived, or if version 0.4.0 or earlier has pulled the index.
-        attestations: The manifest of the attestations, followed by the blobs in it. Only for an index that was built
-            or loaded here.
-        platform: The image's platform with the variant that this index states, if that differs from its own.
-        better_platforms: The platforms that can run the image, but have another one in the index: arm64 for arm/v7.
-        other_entries: What a loaded index lists besides its images and their `attestations`, each a manifest followed
-            by its blobs. They are only saved and pushed. The first image of the index has them all.
-    """
-
-    index: Descriptor
-    manifest: Descriptor
-    layers: tuple[Descriptor, ...] = ()
-    attestations: tuple[Descriptor, ...] = ()
-    platform: Platform | None = None
-    better_platforms: tuple[Platform, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
-
-    @property
-    def attachments(self) -> tuple[tuple[Descriptor, ...], ...]:
-        """The attestations and the other entries, each a manifest followed by its blobs."""
-        return tuple(filter(None, (self.attestations, *self.other_entries)))
-
-    @property
-    def is_single_manifest(self) -> bool:
-        """Whether `index` is the manifest itself."""
-        return self.index.digest == self.manifest.digest
-
-
 class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that lists and decisions need to know about an image.
 
     Attributes:
-        references: The image's tags, in canonical form.
-        repository_digests: `repo@digest`, in canonical form.
+        layers: The layers, lowest first, with the blobs with which the image came first.
         tagged_at: The time of the newest tag, in ns.
         compressed: The blobs for registries, by the digest of the uncompressed layer that is stored here.
-        indexes: The indexes that contain the image, by digest.
-        tagged_indexes: The tags that refer to one of these indexes.
         sources: All repository digests that the image ever had.
         builds: The references and times of its builds, oldest first.
         bases: The latest fetch by a build for each reference and platform.
         signatures: The latest verified signature for each repository and signer.
         origin: See `AddImage`. It may be "" for an image from an earlier version.
+        released_blobs: While it is being removed, the blobs of the manifests and indexes that go with it.
     """
 
     image_id: ImageID
@@ -389,20 +369,17 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     platform: Platform | None = None
     layers: tuple[ImageLayer, ...] = ()
     config: Descriptor | None = None
-    manifest: Descriptor | None = None
     labels: Mapping[str, str] = {}
     parent: ImageID = ImageID("")
-    references: frozenset[str] = frozenset()
-    repository_digests: frozenset[str] = frozenset()
     tagged_at: int = 0
     compressed: Mapping[Digest, Descriptor] = {}
-    indexes: Mapping[Digest, Membership] = {}
-    tagged_indexes: Mapping[str, Digest] = {}
     sources: frozenset[str] = frozenset()
     builds: tuple[tuple[str, int], ...] = ()
     bases: tuple[BaseImage, ...] = ()
     signatures: tuple[Signature, ...] = ()
     origin: str = ""
+    released_blobs: tuple[Digest, ...] = ()
+    legacy: LegacyRecords = LegacyRecords()
 
     @property
     def size(self) -> int:
@@ -411,45 +388,19 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def blobs(self) -> frozenset[Digest]:
-        """All blobs of the image in the blob store."""
-        descriptors = [self.config, self.manifest, *self.compressed.values(), *(layer.blob for layer in self.layers)]
-        for member in self.indexes.values():
-            descriptors += [member.index, member.manifest, *member.layers, *itertools.chain(*member.attachments)]
-        return frozenset(descriptor.digest for descriptor in descriptors if descriptor is not None)
+        """The blobs that this stream keeps in the store. Manifests keep theirs themselves."""
+        descriptors = (self.config, *self.compressed.values(), *(layer.blob for layer in self.layers))
+        own = (descriptor.digest for descriptor in descriptors if descriptor is not None)
+        return self.legacy.blobs.union(own, self.released_blobs)
 
     @property
     def chain(self) -> tuple[ChainID, ...]:
         """ChainIDs of the layers, lowest first."""
         return tuple(layer.chain_id for layer in self.layers)
 
-    def has_manifest(self, digest: Digest) -> bool:
-        """Return whether `manifest` has this digest. The image may have other manifests in indexes: see `as_in`."""
-        return self.manifest is not None and self.manifest.digest == digest
-
     def had_digest(self, digest: Digest) -> bool:
         """Return whether the image was ever pulled or pushed with this digest."""
         return any(source.endswith(f"@{digest}") for source in self.sources)
-
-    def with_platform_in(self, index: Digest) -> ImageState:
-        """Return the image with the platform that it has in an index, which may be "" or not contain it."""
-        member = self.indexes.get(index)
-        return self if member is None or member.platform is None else replace(self, platform=member.platform)
-
-    def is_second_choice(self, index: Digest, platform: Platform) -> bool:
-        """Return whether an index, which may be "", lists a better image for a platform, even if that is not here."""
-        member = self.indexes.get(index)
-        return member is not None and not set(member.better_platforms).isdisjoint(fallbacks(platform))
-
-    def as_in(self, index: Digest) -> ImageState:
-        """Return the image with the manifest and the blobs that it has in an index, if those were recorded."""
-        member = self.indexes[index]
-        if len(member.layers) != len(self.layers):
-            return self
-        return replace(self, manifest=member.manifest, layers=with_blobs(self.layers, member.layers))
-
-    def with_manifest(self, digest: Digest) -> ImageState:
-        """Return the image with this manifest and its blobs, if it has them in any index; otherwise unchanged."""
-        return next((image for image in map(self.as_in, self.indexes) if image.has_manifest(digest)), self)
 
 
 def with_blobs(layers: Sequence[ImageLayer], blobs: Sequence[Descriptor]) -> tuple[ImageLayer, ...]:
@@ -475,32 +426,25 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
                 platform=event.platform,
                 layers=event.layers,
                 config=event.config,
-                manifest=event.manifest,
                 labels=event.labels,
                 parent=event.parent,
                 origin=event.origin,
+                legacy=_first_records(event),
             )
         case ImageBuilt():
             first, *later = (*state.builds, (event.build, event.at))
             return replace(state, builds=(first, *later[1 - BUILDS_KEPT :]))
         case ImageTagged():
-            others = _without(state.tagged_indexes, event.reference)
-            return replace(
-                state,
-                references=state.references | {event.reference},
-                tagged_at=event.at,
-                tagged_indexes={**others, event.reference: event.index} if event.index else others,
-            )
-        case ImageUntagged():
-            return replace(
-                state,
-                references=state.references - {event.reference},
-                repository_digests=state.repository_digests - {event.reference},
-                tagged_indexes=_without(state.tagged_indexes, event.reference),
-            )
-        case RepositoryDigestRecorded():
-            new = {event.reference}
-            return replace(state, repository_digests=state.repository_digests | new, sources=state.sources | new)
+            is_legacy = not event.target
+            legacy = state.legacy.with_name(state.image_id, event.reference, event.index) if is_legacy else state.legacy
+            return replace(state, tagged_at=event.at, legacy=legacy)
+        case ImageUntagged() | LegacyNameDropped():
+            return replace(state, legacy=state.legacy.without_name(event.reference))
+        case SourceRecorded():
+            return replace(state, sources=state.sources | {event.reference})
+        case RepositoryDigestRecorded(reference=name):
+            legacy = state.legacy.with_name(state.image_id, name, name.partition("@")[2])
+            return replace(state, sources=state.sources | {name}, legacy=legacy)
         case ImageParentRecorded():
             return replace(state, parent=event.parent)
         case ImageFetchedForBuild(base=base):
@@ -509,14 +453,16 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
         case SignatureVerified():
             return replace(state, signatures=_with_signature(state.signatures, event.signature))
         case ImageIndexed():
-            member = Membership(**asdict(event))
-            return replace(state, indexes={**state.indexes, event.index.digest: member})
+            assert state.config is not None, "an image that is there has a configuration"
+            assert state.platform is not None, "and a platform"
+            legacy = state.legacy.with_index(event, state.config, len(state.layers), state.platform)
+            return replace(state, legacy=legacy)
         case LayerCompressed():
             return replace(state, compressed={**state.compressed, event.layer: event.blob})
         case ImageNoted():
             return state
         case ImageRemoveRequested():
-            return replace(state, status=status)
+            return replace(state, status=status, released_blobs=event.blobs)
         case ImageRemoved():
             return ImageState(image_id=state.image_id)
         case _:
@@ -527,19 +473,23 @@ def _with_signature(signatures: Sequence[Signature], new: Signature) -> tuple[Si
     return (*(old for old in signatures if (old.repository, old.signer) != (new.repository, new.signer)), new)
 
 
-def _without(mapping: Mapping[str, Digest], key: str) -> Mapping[str, Digest]:
-    return {name: value for name, value in mapping.items() if name != key}
+def _first_records(event: ImageAdded) -> LegacyRecords:
+    if event.manifest is None:
+        return LegacyRecords()
+    blobs = tuple(layer.blob for layer in event.layers)
+    manifest = StoredManifest(descriptor=event.manifest, config=event.config, layers=blobs)
+    return LegacyRecords().with_first_manifest(manifest)
 
 
 ImageCommands = (
     AddImage
     | TagImage
     | UntagImage
-    | RecordRepositoryDigest
+    | DropLegacyName
+    | RecordSource
     | RecordParent
     | RecordBaseImage
     | RecordSignature
-    | RecordIndex
     | RecordCompressedLayer
     | RequireImage
     | NoteImage
@@ -548,11 +498,11 @@ ImageCommands = (
 )
 _NEED_READY_IMAGE = (
     TagImage
-    | RecordRepositoryDigest
+    | UntagImage
+    | RecordSource
     | RecordParent
     | RecordBaseImage
     | RecordSignature
-    | RecordIndex
     | RecordCompressedLayer
     | RemoveImage
 )
@@ -567,21 +517,19 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case AddImage():
             return _add(state, command)
         case TagImage():
-            return (ImageTagged(at=command.at, reference=command.reference, index=command.index),)
+            return (ImageTagged(at=command.at, reference=command.reference, target=command.target),)
         case UntagImage():
-            is_recorded = command.reference in state.references | state.repository_digests
-            return (ImageUntagged(reference=command.reference, implied=command.implied),) if is_recorded else ()
-        case RecordRepositoryDigest():
-            is_recorded = command.reference in state.repository_digests
-            return () if is_recorded else (RepositoryDigestRecorded(reference=command.reference),)
+            return (ImageUntagged(reference=command.reference, implied=command.implied),)
+        case DropLegacyName():
+            return (LegacyNameDropped(reference=command.reference),) if command.reference in state.legacy.names else ()
+        case RecordSource():
+            return () if command.reference in state.sources else (SourceRecorded(reference=command.reference),)
         case RecordParent():
             return () if state.parent else (ImageParentRecorded(parent=command.parent),)
         case RecordBaseImage():
             return (ImageFetchedForBuild(base=command.base),)
         case RecordSignature():
             return (SignatureVerified(signature=command.signature),)
-        case RecordIndex():
-            return _record_index(state, command)
         case RecordCompressedLayer():
             is_recorded = command.layer in state.compressed
             return () if is_recorded else (LayerCompressed(layer=command.layer, blob=command.blob),)
@@ -592,45 +540,12 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case NoteImage():
             return (ImageNoted(action=command.action),) if state.status is ImageStatus.READY else ()
         case RemoveImage():
-            names = sorted(state.references | state.repository_digests)
-            requested = ImageRemoveRequested(at=command.at, unused_ns=command.unused_ns)
-            return (*(ImageUntagged(reference=name) for name in names), requested)
+            return (ImageRemoveRequested(at=command.at, unused_ns=command.unused_ns, blobs=command.blobs),)
         case ReportImageRemoved():
             is_removing = state.status is ImageStatus.REMOVING
             return (ImageRemoved(layers=command.layers, blobs=command.blobs),) if is_removing else ()
         case _:
             assert_never(command)
-
-
-def _record_index(state: ImageState, command: RecordIndex) -> tuple[Event, ...]:
-    known = state.indexes.get(command.index.digest)
-    arrived = Membership(
-        index=command.index,
-        manifest=command.manifest,
-        layers=command.layers,
-        attestations=command.attestations,
-        platform=None if command.platform == state.platform else command.platform,
-        better_platforms=command.better_platforms,
-        other_entries=command.other_entries,
-    )
-    member = arrived if known is None else _completed(known, arrived)
-    return () if member == known else (ImageIndexed(**asdict(member)),)
-
-
-def _completed(known: Membership, arrived: Membership) -> Membership:
-    """Return a membership with what a later arrival of the same index adds to it."""
-    if arrived.layers and not known.layers:
-        return arrived
-    if arrived.manifest.digest != known.manifest.digest:  # The image also serves the platform of that entry.
-        better = tuple(platform for platform in known.better_platforms if platform in arrived.better_platforms)
-        return replace(known, better_platforms=better)
-    return replace(
-        known,
-        attestations=known.attestations or arrived.attestations,
-        platform=known.platform if known.layers else known.platform or arrived.platform,
-        better_platforms=known.better_platforms or arrived.better_platforms,
-        other_entries=tuple(dict.fromkeys((*known.other_entries, *arrived.other_entries))),
-    )
 
 
 def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:
@@ -647,7 +562,6 @@ def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:
             created_at=command.created_at,
             layers=command.layers,
             config=command.config,
-            manifest=command.manifest,
             labels=command.labels,
             parent=command.parent,
             origin=command.origin,

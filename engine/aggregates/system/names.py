@@ -1,7 +1,7 @@
 """Names that must be unique. Each name has its own stream, so two owners cannot hold one name.
 
-`name:container/web`, `name:network/backend`, `name:image/docker.io/library/alpine:latest`. A name is reserved in the
-same transaction that creates its object.
+`name:container/web`, `name:network/backend`. A name is reserved in the same transaction that creates its object. The
+tags of images were reserved here up to version 0.5, and are now only released.
 """
 
 from __future__ import annotations
@@ -47,12 +47,6 @@ class ReserveName(NameCommand, frozen=True, kw_only=True):
     owner: str
 
 
-class MoveName(NameCommand, frozen=True, kw_only=True):
-    """Take a name from any previous owner: a tag moves from image to image."""
-
-    owner: str
-
-
 class ReleaseName(NameCommand, frozen=True, kw_only=True):
     """Release a name; does nothing if the owner does not have it."""
 
@@ -89,7 +83,7 @@ def evolve(state: NameState, event: NameReserved | NameReleased) -> NameState:
             assert_never(event)
 
 
-def decide(state: NameState, command: ReserveName | MoveName | ReleaseName) -> tuple[Event, ...]:
+def decide(state: NameState, command: ReserveName | ReleaseName) -> tuple[Event, ...]:
     match command:
         case ReserveName():
             if state.owner == command.owner:
@@ -97,8 +91,6 @@ def decide(state: NameState, command: ReserveName | MoveName | ReleaseName) -> t
             if state.owner:
                 raise NameInUseError(Reason.CONFLICT, _conflict_message(command, state.owner))
             return (NameReserved(owner=command.owner),)
-        case MoveName():
-            return () if state.owner == command.owner else (NameReserved(owner=command.owner),)
         case ReleaseName():
             return (NameReleased(owner=state.owner),) if state.owner == command.owner else ()
         case _:
@@ -131,7 +123,7 @@ DECIDER: Decider[NameState] = Decider(
     decide=decide,
     evolve=evolve,
     terminal=lambda state: not state.owner,
-    commands=(ReserveName, MoveName, ReleaseName),
+    commands=(ReserveName, ReleaseName),
     events=(NameReserved, NameReleased),
     endings=(NameReleased,),
 )

@@ -56,7 +56,8 @@ class ContainerRows:
         """Return `ImageManifestDescriptor`, if the container's image has a manifest."""
         if not self._shows_manifests or api_version < (1, 48):
             return {}
-        manifest = manifest_descriptor(self._views.images, state.image_id, state.config.image)
+        image = self._views.images.get(state.image_id)
+        manifest = image and manifest_descriptor(self._views.images.resolve_image(image, state.config.image))
         return {"ImageManifestDescriptor": manifest} if manifest else {}
 
     def _document(self, state: ContainerState, api_version: tuple[int, int]) -> dict[str, Any]:

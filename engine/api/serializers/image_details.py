@@ -15,6 +15,7 @@ from engine.api.serializers import image_manifests
 from engine.api.serializers import images as serializers
 from engine.api.serializers.times import rfc3339_nano
 from engine.config.daemon import DaemonConfig
+from engine.projections.images import Names, Resolved
 from engine.projections.views import Views
 from engine.reactors.image.reactor import ImageReactor
 from engine.version import ApiVersion
@@ -31,6 +32,7 @@ class ImageSerializer:
     async def summary(
         self,
         state: ImageState,
+        names: Names,
         version: ApiVersion,
         layer_uses: Counter[ChainID] | None,
         *,
@@ -40,46 +42,52 @@ class ImageSerializer:
         """Return an entry of the list. The size of shared layers is computed only if `layer_uses` is given."""
         containers = len(self._views.containers.using_image(state.image_id))
         facts = serializers.ListFacts(containers=containers, shared=layer_uses)
-        target = await self._target(state, version, manifests=manifests, identity=identity)
-        return serializers.summary(state, facts, version) | target
+        target = await self._target(self._as_listed(state, names), version, manifests=manifests, identity=identity)
+        return serializers.summary(state, names, facts, version) | target
 
-    async def inspection(self, state: ImageState, name: str, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
-        document = serializers.inspect(state, await self._images.configs.read(state), self._config, version)
+    async def inspection(self, resolved: Resolved, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
+        state = resolved.image
+        names = self._views.images.names_of(state.image_id)
+        if resolved.name and resolved.name not in names.all:
+            names = self._views.images.names_leading_to(state.image_id)
+        elif not resolved.name and resolved.index is None and names.all:
+            resolved = self._as_listed(state, names)
+        document = serializers.inspect(state, names, await self._images.configs.read(state), self._config, version)
         document["Metadata"]["LastUsedTime"] = rfc3339_nano(self._views.image_uses.get(state.image_id).used_at)
         if version >= (1, 53):
             document |= self._identity(state)
-        return document | await self._target(state, version, manifests=manifests, identity=False, name=name)
+        return document | await self._target(resolved, version, manifests=manifests, identity=False)
+
+    def _as_listed(self, state: ImageState, names: Names) -> Resolved:
+        """Resolve the first name of an image, whose target its row in the list shows."""
+        return self._views.images.resolve_image(state, *names.all[:1])
 
     async def _target(
-        self, state: ImageState, version: ApiVersion, *, manifests: bool, identity: bool, name: str = ""
+        self, resolved: Resolved, version: ApiVersion, *, manifests: bool, identity: bool
     ) -> dict[str, Any]:
-        """Return `Descriptor`, what the image's name stands for (possibly an index), and `Manifests` if requested."""
+        """Return `Descriptor`, which describes the index or the manifest, and `Manifests` if requested."""
         if self._config.classic_store:
             return {}
-        images = self._views.images
-        index = images.main_index(state, name)
         fields: dict[str, Any] = {}
-        target = state.indexes[index].index if index else state.manifest
-        if target is not None and version >= (1, 48):
-            fields["Descriptor"] = descriptor(target)
-        if manifests and index and not state.indexes[index].is_single_manifest:
-            local = {
-                image.indexes[index].manifest.digest: self._local_image(image, identity=identity)
-                for image in images.of_index(index)
-            }
-            entries = await self._images.configs.entries(index)
-            fields["Manifests"] = [image_manifests.of_entry(entry, local, index) for entry in entries]
-        elif manifests and target is not None:
-            as_named = state.as_in(index).with_platform_in(index) if index else state
-            fields["Manifests"] = [image_manifests.of_image(self._local_image(as_named, identity=identity))]
+        document = resolved.index or resolved.manifest
+        if document is not None and version >= (1, 48):
+            fields["Descriptor"] = descriptor(document.descriptor)
+        if manifests and resolved.index is not None:
+            images = self._views.images
+            local = {choice.digest: self._local_image(choice, identity) for choice in images.choices(resolved.target)}
+            attachments = {entry.digest: manifest for entry, manifest in images.attachments(resolved.index)}
+            entries = await self._images.configs.entries(resolved.index.descriptor.digest)
+            fields["Manifests"] = [image_manifests.of_entry(entry, local, attachments) for entry in entries]
         elif manifests:
-            fields["Manifests"] = []
+            fields["Manifests"] = image_manifests.of_image(self._local_image(resolved, identity))
         return fields
 
-    def _local_image(self, state: ImageState, *, identity: bool) -> image_manifests.LocalImage:
-        containers = tuple(container.container_id for container in self._views.containers.using_image(state.image_id))
+    def _local_image(self, resolved: Resolved, identity: bool) -> image_manifests.LocalImage:
+        users = self._views.containers.using_image(resolved.image.image_id)
         return image_manifests.LocalImage(
-            state=state, containers=containers, identity=self._identity(state) if identity else {}
+            resolved=resolved,
+            containers=tuple(container.container_id for container in users),
+            identity=self._identity(resolved.image) if identity else {},
         )
 
     def _identity(self, state: ImageState) -> dict[str, Any]:

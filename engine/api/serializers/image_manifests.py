@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import MANIFESTS
 from engine.aggregates.values.image.manifest import ATTESTATION, ATTESTATION_OF, descriptor
-from engine.projections.images import Images
+from engine.aggregates.values.image.target import StoredManifest
+from engine.projections.images import Resolved
 
 _DESCRIPTOR_KEYS = ("mediaType", "digest", "size", "urls", "annotations", "data", "platform", "artifactType")
 
@@ -26,29 +26,30 @@ class LocalImage(msgspec.Struct, frozen=True, kw_only=True):
         identity: The field `Identity`, if it is requested and known.
     """
 
-    state: ImageState
+    resolved: Resolved
     containers: tuple[str, ...] = ()
     identity: Mapping[str, Any] = {}
 
 
-def of_entry(entry: Mapping[str, Any], local_images: Mapping[Digest, LocalImage], index: Digest) -> dict[str, Any]:
+def of_entry(
+    entry: Mapping[str, Any], local_images: Mapping[Digest, LocalImage], attachments: Mapping[Digest, StoredManifest]
+) -> dict[str, Any]:
     """Return the summary of one entry of an index.
 
     Args:
         entry: The entry as it stands in the index.
         local_images: The index's images that are here, by the digests of their manifests.
-        index: The digest of the index.
+        attachments: Its other manifests that are here, by their digests.
     """
     manifest = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
     annotations = entry.get("annotations") or {}
     if ATTESTATION in annotations:
-        attestations = (blobs for image in local_images.values() for blobs in image.state.indexes[index].attachments)
-        blobs = next((blobs for blobs in attestations if blobs[0].digest == entry["digest"]), ())
+        blobs = attachments[entry["digest"]].blobs if entry["digest"] in attachments else ()
         content = sum(blob.size for blob in blobs)
         document = _summary(manifest, "attestation", content=content, unpacked=0, available=bool(blobs))
         return document | {"AttestationData": {"For": annotations.get(ATTESTATION_OF, "")}}
-    if image := local_images.get(entry["digest"]):
-        return _image(manifest, msgspec.structs.replace(image, state=image.state.as_in(index)))
+    if (image := local_images.get(entry["digest"])) and image.resolved.manifest is not None:
+        return _image(manifest, image)
     if entry.get("mediaType") not in MANIFESTS:
         return _summary(manifest, "unknown", content=0, unpacked=0, available=False)
     document = _summary(manifest, "image", content=0, unpacked=0, available=False)
@@ -56,38 +57,27 @@ def of_entry(entry: Mapping[str, Any], local_images: Mapping[Digest, LocalImage]
     return document | {"ImageData": {"Platform": platform, "Containers": [], "Size": {"Unpacked": 0}}}
 
 
-def of_image(image: LocalImage) -> dict[str, Any]:
-    """Return the only manifest of an image that does not belong to an index."""
-    assert image.state.manifest is not None, "the caller checks"
-    return _image(descriptor(image.state.manifest), image)
+def of_image(image: LocalImage) -> list[dict[str, Any]]:
+    """Return the summaries of a target that is not an index: that of its manifest, if it has one."""
+    manifest = image.resolved.manifest
+    return [] if manifest is None else [_image(descriptor(manifest.descriptor), image)]
 
 
-def manifest_descriptor(images: Images, image_id: str, name: str) -> dict[str, Any] | None:
-    """Return the descriptor of one image's manifest, with its platform; None if it has no manifest or is removed.
-
-    The name, as the user wrote it, chooses among the indexes that contain the image.
-    """
-    state = images.get(image_id)
-    if state is None:
+def manifest_descriptor(resolved: Resolved) -> dict[str, Any] | None:
+    """Return the descriptor of an image's manifest, with its platform; None if it has no manifest."""
+    if resolved.manifest is None:
         return None
-    index = images.index_of(state, name)
-    state = state.with_platform_in(index)
-    manifest = state.indexes[index].manifest if index else state.manifest
-    if manifest is None or state.platform is None:
-        return None
-    platform = {key: value for key, value in msgspec.structs.asdict(state.platform).items() if value}
-    return descriptor(manifest) | {"platform": platform}
+    return descriptor(resolved.manifest.descriptor) | {"platform": msgspec.to_builtins(resolved.platform)}
 
 
 def _image(manifest: Mapping[str, Any], image: LocalImage) -> dict[str, Any]:
-    state = image.state
-    blobs = {blob.digest: blob.size for blob in (state.config, *(layer.blob for layer in state.layers)) if blob}
-    content = int(manifest["size"]) + sum(blobs.values())
-    platform = manifest.get("platform") or msgspec.to_builtins(state.platform)
-    # An image that came with another manifest has other blobs than this one lists.
-    available = state.manifest is not None and state.manifest.digest == manifest["digest"]
-    document = _summary(manifest, "image", content=content, unpacked=state.size, available=available)
-    data = {"Platform": platform, "Containers": list(image.containers), "Size": {"Unpacked": state.size}}
+    resolved = image.resolved
+    assert resolved.manifest is not None, "an entry of an index has one, and `of_image` checks"
+    content = sum({blob.digest: blob.size for blob in resolved.manifest.blobs}.values())
+    platform = manifest.get("platform") or msgspec.to_builtins(resolved.platform)
+    unpacked = resolved.image.size
+    document = _summary(manifest, "image", content=content, unpacked=unpacked, available=True)
+    data = {"Platform": platform, "Containers": list(image.containers), "Size": {"Unpacked": unpacked}}
     return document | {"ImageData": {**data, **image.identity}}
 
 

@@ -21,6 +21,7 @@ from engine.aggregates.values.image.signature import Signature
 from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
 from engine.config.daemon import DaemonConfig
 from engine.lib.clock import SECOND_NS
+from engine.projections.images import Images, Names
 from engine.version import ApiVersion
 
 ONE_SIZE_SINCE = (1, 44)
@@ -48,10 +49,10 @@ def familiar(references: Iterable[str]) -> list[str]:
     return sorted(parse(reference).familiar for reference in references)
 
 
-def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[str, Any]:
+def summary(state: ImageState, names: Names, facts: ListFacts, version: ApiVersion) -> dict[str, Any]:
     """Return an entry of `GET /images/json`."""
-    tags = familiar(state.references)
-    digests = familiar(state.repository_digests)
+    tags = familiar(names.tags)
+    digests = familiar(names.digests)
     if version < (1, 43) and not tags and not digests:
         tags = ["<none>:<none>"]
         digests = ["<none>@<none>"]
@@ -78,13 +79,15 @@ def shared_size(state: ImageState, shared: Counter[ChainID] | None) -> int:
     return sum(layer.size for layer in state.layers if shared[layer.chain_id] > 1)
 
 
-def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, version: ApiVersion) -> dict[str, Any]:
+def inspect(
+    state: ImageState, names: Names, config: ImageConfig, daemon: DaemonConfig, version: ApiVersion
+) -> dict[str, Any]:
     """Return `GET /images/{name}/json`."""
     comment = config.history[-1].comment if config.history else ""
     document: dict[str, Any] = {
         "Id": state.image_id,
-        "RepoTags": familiar(state.references),
-        "RepoDigests": familiar(state.repository_digests),
+        "RepoTags": familiar(names.tags),
+        "RepoDigests": familiar(names.digests),
         "Created": config.created or (ZERO_TIME if version < (1, 44) else ""),
         "Config": container_config(config.config, version),
         "Architecture": config.architecture,
@@ -169,11 +172,12 @@ def container_config(config: ContainerConfig, version: ApiVersion) -> dict[str, 
     return document | {name: value for name, value in fields.items() if value and name in _IMAGE_CONFIG_FIELDS}
 
 
-def history(lineage: Sequence[tuple[ImageState, ImageConfig]]) -> list[dict[str, Any]]:
+def history(lineage: Sequence[tuple[ImageState, ImageConfig]], images: Images) -> list[dict[str, Any]]:
     """`GET /images/{name}/history`, newest step first.
 
     Args:
         lineage: The image, then its parents. The last step of each has its id and tags.
+        images: Has the tags.
     """
     state, config = lineage[0]
     sizes = {layer.diff_id: layer.size for layer in state.layers}
@@ -190,5 +194,5 @@ def history(lineage: Sequence[tuple[ImageState, ImageConfig]]) -> list[dict[str,
     ]
     for image, its_config in reversed(lineage):
         if 0 < (count := len(layer_history(its_config))) <= len(steps):
-            steps[-count] |= {"Id": image.image_id, "Tags": familiar(image.references) or None}
+            steps[-count] |= {"Id": image.image_id, "Tags": familiar(images.names_of(image.image_id).tags) or None}
     return steps

@@ -12,6 +12,7 @@ from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage
 from engine.eventlog.store import StateStore
 from engine.planning.builder.cache_policy import ID_LENGTH, Record
 from engine.planning.disk import content_sizes, images_of_build_cache, needed_images
+from engine.planning.image.names import change_names
 from engine.reactors.image.reactor import ImageReactor
 
 
@@ -64,7 +65,8 @@ class CachedImages:
             ]
             if removals:
                 with trio.CancelScope(shield=True):
-                    await store.log.execute(*removals, cause=cause)
+                    commands = change_names(store.views.images, {}, store.clock.now_ns(), deletions=removals)
+                    await store.log.execute(*commands, cause=cause)
         for removal in removals:
             await store.pump.outcome(IMAGE, removal.image_id, lambda state: state.status is not ImageStatus.REMOVING)
 

@@ -140,7 +140,7 @@ class CacheTransfers:
         remote = await self._open_remote(build, backend)
         has_local_cache = False
         for image in self._images_named(backend.attributes["ref"]) if reference is not None else ():
-            await build.hold.add(image.blobs)
+            await build.hold.add(self._store.views.images.blobs_of(image))
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
             self._add_own_steps(build, backend, self._steps_of(remote, config, [layer.blob for layer in image.layers]))
             has_local_cache = has_local_cache or bool(config.steps or config.has_old_format) or not build.session
@@ -182,8 +182,9 @@ class CacheTransfers:
     def _images_named(self, name: str) -> Sequence[ImageState]:
         """Return the local images of all platforms that a name stands for."""
         images = self._store.views.images
-        image = images.lookup(name)
-        return () if image is None else images.of_index(images.index_of(image, name)) or (image,)
+        if images.lookup(name) is None:
+            return ()
+        return [choice.image for choice in images.choices(images.resolve(name).target)]
 
     def _steps_of(self, remote: Store, config: CacheConfig, layers: Sequence[Descriptor]) -> list[ImportedStep]:
         """Return the steps of a cache."""

@@ -13,8 +13,16 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.image import descriptor as types
 from engine.aggregates.values.image.descriptor import Descriptor, codec_of, descriptor_of
-from engine.aggregates.values.image.manifest import ATTESTATION, ATTESTATION_OF, descriptor
+from engine.aggregates.values.image.manifest import (
+    ATTESTATION,
+    ATTESTATION_OF,
+    ImageIndex,
+    Manifest,
+    descriptor,
+    parse_manifest,
+)
 from engine.aggregates.values.image.reference import Reference
+from engine.aggregates.values.image.target import Documents, StoredManifest
 from engine.builder.documents.outputs import Output, invalid
 from engine.formats.dockerfile.platforms import format_platform
 from engine.formats.llb.operations import Platform
@@ -93,6 +101,21 @@ class Layout:
         place = "index-descriptor" if is_index else "manifest-descriptor"
         self.annotations = output.annotated(place, format_platform(images[0].platform))
         """The annotations for the descriptor of `root`."""
+
+    def stored(self) -> Documents:
+        """Return the records of the index and the manifests: those of the images in order, then the attestations."""
+        attestations = (blobs[0] for blobs in self.attestations if blobs)
+        manifests = tuple(map(self._stored_manifest, (*self.manifests, *attestations)))
+        if self.index is None:
+            return Documents(manifests=manifests)
+        index = parse_manifest(self.documents[self.index])
+        assert isinstance(index, ImageIndex), "`_index` wrote it"
+        return Documents(indexes=(index.stored_as(self.index, manifests),), manifests=manifests)
+
+    def _stored_manifest(self, blob: Descriptor) -> StoredManifest:
+        manifest = parse_manifest(self.documents[blob])
+        assert isinstance(manifest, Manifest), "`_manifest` or `_attestation_blobs` wrote it"
+        return manifest.stored_as(blob)
 
     def _manifest(self, image: Image) -> Descriptor:
         config = replace(image.config, media_type=types.OCI_CONFIG if self._is_oci else types.DOCKER_CONFIG)

@@ -121,8 +121,9 @@ class ImagePacker:
     def _named_base(self, product: Product, image_id: ImageID) -> ImageID:
         """Return the id of the image in the last FROM, or "". One without a name belongs to the build cache."""
         base = self._store.views.images.get(f"sha256:{hashlib.sha256(product.image.base_config).hexdigest()}")
-        is_parent = base is not None and base.image_id != image_id and (base.references or base.repository_digests)
-        return base.image_id if base is not None and is_parent else ImageID("")
+        if base is None or base.image_id == image_id or not self._store.views.images.names_of(base.image_id).all:
+            return ImageID("")
+        return base.image_id
 
     async def pack(
         self, build: Build, snapshots: Iterable[SnapshotID], latest_s: int | None = None
@@ -225,7 +226,7 @@ class ImagePacker:
             else:
                 layers.append(await self._store_layer(build, snapshot, layer, parent))
         now = self._store.clock.now_ns()
-        add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build", manifest=None)
+        add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build")
         return replace(add, build=build.reference)
 
     def cached_steps(

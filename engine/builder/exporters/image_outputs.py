@@ -14,9 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
-from engine.aggregates.image.image import AddImage, ImageState, RecordCompressedLayer, RecordIndex, with_blobs
+from engine.aggregates.image.image import AddImage, ImageState, RecordCompressedLayer
+from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import GZIP, codec_of
 from engine.aggregates.values.image.reference import Reference
+from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Target
 from engine.builder.build import Build
 from engine.builder.concurrency import together
 from engine.builder.content.stores import ClientStore, Content, closed_after
@@ -32,9 +34,9 @@ from engine.formats.dockerfile.interface import LintWarning
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 from engine.planning.image.requests import PushRequest
-from engine.reactors.image.push_targets import Target
+from engine.projections.images import Resolved
 from engine.reactors.image.reactor import ImageReactor
-from engine.reactors.image.registrar import SourceIndex
+from engine.reactors.image.selection import Selection
 
 DIGEST, CONFIG_DIGEST = "containerimage.digest", "containerimage.config.digest"
 NO_INLINE_CACHE = "an image with rewrite-timestamp=true gets no inline cache: use --cache-to type=registry or local"
@@ -118,31 +120,25 @@ class ImageExporter:
     async def _store_image(
         self, build: Build, output: Output, layout: Layout, packed: Sequence[PackedImage], progress: VertexProgress
     ) -> None:
-        """All platforms are added in one transaction. The names belong to the one that fits the host best."""
-        registrar = self._images.registrar
+        """All platforms are added in one transaction."""
         adds = [await self._packer.store_layers(build, packed_image) for packed_image in packed]
-        if layout.index is None and _has_custom_manifest(output):
-            adds = [replace(adds[0], manifest=layout.root, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
-        best = min(range(len(adds)), key=lambda number: registrar.rank(adds[number].platform))
-        source_index = SourceIndex(index=layout.root, manifest=layout.manifests[best]) if layout.index else None
-        first = [command for number, add in enumerate(adds) for command in _commands(output, layout, number, add)]
-        await registrar.add(adds[best], cause=build.cause, names=_tags(output), first=first, source_index=source_index)
+        documents = layout.stored()
+        is_kept = layout.index is not None or _has_custom_manifest(output)
+        await self._images.registrar.add(
+            *adds,
+            cause=build.cause,
+            names=_tags(output),
+            target=layout.root.digest if is_kept else None,
+            documents=documents if is_kept else NO_DOCUMENTS,
+            also=_compressed_layers(adds, layout) if output.codec == GZIP else (),
+        )
         build.images += [add.image_id for add in adds]
         progress.done(f"naming to {name}" for name in _tags(output))
-        states = [
-            ImageState(image_id=add.image_id, config=add.config, layers=with_blobs(add.layers, image.layers))
-            for add, image in zip(adds, layout.images, strict=True)
-        ]
-        target = Target(
-            named=states[best],
-            images=tuple(zip(states, layout.manifests, strict=True)),
-            index=layout.index,
-            attestations=tuple(filter(None, layout.attestations)),
-        )
+        selection = _selection(adds, documents, layout.root.digest if is_kept else Digest(adds[0].image_id))
         for name in output.names if output.push else ():
             request = PushRequest(reference=name, credentials=await self._sessions.credentials(build, name))
             with progress.action(f"pushing manifest for {name}@{layout.root.digest}"):
-                await self._images.push(request, progress.transfer, build.cause, target)
+                await self._images.push(request, progress.transfer, build.cause, selection)
 
     # -- the client ----------------------------------------------------------------------------------------------------
 
@@ -194,20 +190,32 @@ def _with_epoch(output: Output, product: Product) -> Product:
     return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s, cache=cache)
 
 
-def _commands(output: Output, layout: Layout, number: int, add: AddImage) -> list[Command]:
-    """Return the commands that add an image, and keep the blobs with which it can be pushed later."""
-    blobs = layout.images[number].layers
-    commands: list[Command] = [add]
-    if output.codec == GZIP:
-        commands += [
-            RecordCompressedLayer(image_id=add.image_id, layer=layer.blob.digest, blob=blob)
-            for layer, blob in zip(add.layers, blobs, strict=True)
-            if codec_of(layer.blob) == "uncompressed"
-        ]
-    if layout.index is not None:
-        member = RecordIndex(image_id=add.image_id, index=layout.index, manifest=layout.manifests[number])
-        commands.append(replace(member, layers=blobs, attestations=layout.attestations[number]))
-    return commands
+def _compressed_layers(adds: Sequence[AddImage], layout: Layout) -> list[Command]:
+    """Return the commands that keep the blobs with which images can be pushed later."""
+    return [
+        RecordCompressedLayer(image_id=add.image_id, layer=layer.blob.digest, blob=blob)
+        for add, image in zip(adds, layout.images, strict=True)
+        for layer, blob in zip(add.layers, image.layers, strict=True)
+        if codec_of(layer.blob) == "uncompressed"
+    ]
+
+
+def _selection(adds: Sequence[AddImage], documents: Documents, digest: Digest) -> Selection:
+    """Return what a push sends. The build holds it, even if its images have been removed already."""
+    index = next(iter(documents.indexes), None)
+    target = Target(digest=digest, image_id=adds[0].image_id)
+    images = tuple(
+        Resolved(
+            target=target,
+            index=index,
+            manifest=manifest,
+            image=ImageState(image_id=add.image_id, config=add.config, layers=add.layers),
+            platform=add.platform,
+        )
+        for add, manifest in zip(adds, documents.manifests, strict=False)
+    )
+    attachments = documents.manifests[len(adds) :]
+    return Selection(target=target, images=images, index=index.descriptor if index else None, attachments=attachments)
 
 
 def _tags(output: Output) -> tuple[Reference, ...]:

@@ -44,6 +44,7 @@ from engine.lib.printable import without_credentials
 from engine.lib.rpc.messages import to_value
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.planning.image.requests import PullRequest
+from engine.projections.images import Images
 from engine.reactors.image.content.recorded_layers import record_of
 from engine.reactors.image.pull import RemoteImage, check_config
 from engine.reactors.image.reactor import ImageReactor
@@ -172,7 +173,7 @@ class Sources:
         mode = source.attributes.get("image.resolvemode", "")
         image, digest = await self._find_image(name, build, platform, progress, mode)
         if isinstance(image, ImageState):
-            await build.hold.add(image.blobs, image.chain)
+            await build.hold.add(self._store.views.images.blobs_of(image), image.chain)
             image, digest = await self._find_image(
                 name, build, platform, progress, mode
             )  # a removal may have come first
@@ -187,7 +188,7 @@ class Sources:
         if isinstance(image, RemoteImage):
             fetch_layers = partial(self._fetch_layers, image, build, vertex, progress, result)
             return replace(result, deferred=Deferred(fetch_layers))
-        named = self._store.views.images.as_named(image, digest if digest in image.indexes else name)
+        named = self._store.views.images.resolve_image(image, digest if digest != image.image_id else "", name)
         _record_layers(build, vertex, named.layers)
         return result
 
@@ -198,8 +199,8 @@ class Sources:
         await build.hold.add((blob.digest for blob in image.resolved.manifest.layers), image.chain)
         await self._images.complete(image, progress.transfer, build.cause)
         state = self._pulled(image.image_id, image.request)
-        await build.hold.add(state.blobs)
-        named = self._store.views.images.as_named(state, image.resolved.top.descriptor.digest)
+        await build.hold.add(self._store.views.images.blobs_of(state))
+        named = self._store.views.images.resolve_image(state, image.resolved.top.descriptor.digest)
         _record_layers(build, vertex, named.layers)
         return result
 
@@ -286,7 +287,7 @@ class Sources:
             is_id = self._store.views.images.lookup(name) is None
             await self._images.enforcer.check_use(reference.familiar_name if is_id else name, state)
             image = state
-            digest = _digest_in(state, reference)
+            digest = _digest_in(self._store.views.images, state, reference)
         elif (remote := build.bases.remote.get((str(reference), platform))) is not None:
             image = remote
             digest = remote.resolved.top.descriptor.digest
@@ -339,7 +340,7 @@ class Sources:
         try:
             if build.settings.is_classic:
                 state = self._pulled(await self._images.pull(request, progress.transfer, build.cause), request)
-                return state, _digest_in(state, reference)
+                return state, _digest_in(self._store.views.images, state, reference)
             image = await self._images.look_up(request, build.hold, build.cause)
         except DriverError as error:
             if must_ask or self._store.views.images.lookup(str(reference)) is None:
@@ -364,7 +365,7 @@ class Sources:
             if not _ID.fullmatch(name):
                 return None
         try:
-            image = images.for_platform(name, platform)
+            image = images.resolve(name, platform).image
         except Rejected:
             return None
         return image if image.status is ImageStatus.READY else None
@@ -407,9 +408,12 @@ def _image_platform(platform: WirePlatform) -> Platform:
     return Platform(os=platform.os or "linux", architecture=platform.architecture, variant=platform.variant)
 
 
-def _digest_in(state: ImageState, reference: Reference) -> str:
-    """Return its digest in the image's repository; "" for one that was never in a registry."""
+def _digest_in(images: Images, state: ImageState, reference: Reference) -> str:
+    """Return an image's digest in the reference's repository; "" for one that was never in a registry."""
     if reference.digest:
         return reference.digest
     prefix = f"{reference.repository}@"
-    return next((name.removeprefix(prefix) for name in sorted(state.repository_digests) if name.startswith(prefix)), "")
+    names = images.names_leading_to(state.image_id).digests
+    digests = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+    target = images.resolve_image(state, str(reference)).target
+    return min(digests, key=lambda digest: digest != target.digest, default="")

@@ -17,6 +17,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import GZIP, Codec
 from engine.aggregates.values.image.descriptor import Descriptor as Descriptor
 from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import StoredManifest
 from engine.drivers.interfaces.runtime import RootFilesystem
 
 Progress = Callable[[int, int], None]
@@ -384,7 +385,7 @@ class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
         layers: The layers, lowest first.
         references: The image's canonical names, with tags.
         index: The index that the references stand for, if the image came with one.
-        attestations: The attestation manifest in that index, followed by its blobs.
+        attachments: The attestations and artifacts in that index. Only its first image has them.
     """
 
     config: Descriptor
@@ -392,8 +393,7 @@ class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
     layers: tuple[LoadedLayer, ...]
     references: tuple[str, ...] = ()
     index: Descriptor | None = None
-    attestations: tuple[Descriptor, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
+    attachments: tuple[StoredManifest, ...] = ()
 
 
 class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
@@ -420,7 +420,7 @@ class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         references: The names that stand for it.
         manifests: The manifests of its images, which need no entry of their own in `index.json`.
-        blobs: The blobs of its attestations.
+        blobs: The manifests of its attestations and artifacts, and their blobs.
         annotations: The annotations for its entries in `index.json`.
     """
 

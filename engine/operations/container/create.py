@@ -154,15 +154,15 @@ class ContainerCreator:
         images = self._store.views.images
         host_platform = self._images.host_platform
         if platform:
-            return images.for_platform(name, parse_platform(platform, host_platform)), ()
-        image = images.as_named(images.find(name), name)
-        if image.platform is None or image.platform.normalized in fallbacks(host_platform):
-            return image, ()
+            return images.resolve(name, parse_platform(platform, host_platform)).image, ()
+        resolved = images.resolve(name)
+        if resolved.platform.normalized in fallbacks(host_platform):
+            return resolved.image, ()
         warning = (
-            f"The requested image's platform ({image.platform}) does not match the detected host platform "
+            f"The requested image's platform ({resolved.platform}) does not match the detected host platform "
             f"({host_platform}) and no specific platform was requested"
         )
-        return image, (warning,)
+        return resolved.image, (warning,)
 
     async def _check_mounted_images(self, command: CreateContainer) -> None:
         for point in command.mounts:

@@ -24,8 +24,7 @@ from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, Rejected
 from engine.operations.disk.watch import DiskWatch
 from engine.planning import disk as plans
-from engine.planning import transactions
-from engine.planning.image.removal import names_of
+from engine.planning.image.names import change_names
 from engine.planning.rollback.targets import evictable
 from engine.planning.undo import limits
 from engine.reactors.container.files.storage import ContainerStorage
@@ -226,11 +225,14 @@ class SpaceReclaimer:
             chosen = plans.images_to_collect(store.views, collectable, needed_bytes)
             if not chosen:
                 return Freed()
-            commands: list[Command] = []
-            for state, _ in chosen:
-                commands += transactions.untag(state.image_id, names_of(state))
-                unused_ns = now_ns - store.views.image_uses.get(state.image_id).used_at
-                commands.append(RemoveImage(image_id=state.image_id, at=now_ns, unused_ns=unused_ns))
+            images, uses = store.views.images, store.views.image_uses
+            image_ids = [state.image_id for state, _ in chosen]
+            names = dict.fromkeys(name for image_id in image_ids for name in images.names_of(image_id).all)
+            deletions = [
+                RemoveImage(image_id=image_id, at=now_ns, unused_ns=now_ns - uses.get(image_id).used_at)
+                for image_id in image_ids
+            ]
+            commands = change_names(images, names, now_ns, deletions=deletions)
             with trio.CancelScope(shield=True):  # The next holder of the locks must see this commit.
                 await store.log.execute(*commands, cause=cause)
         for state, _ in chosen:

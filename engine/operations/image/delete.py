@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Any, cast
 
 import trio
@@ -24,7 +25,7 @@ from engine.lib.gocompat.duration import parse_duration_with_days
 from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
-from engine.planning.image.removal import Removal, RemovalPlans, names_of
+from engine.planning.image.removal import Removal, RemovalPlans
 from engine.planning.prune import ImagePrune, is_prunable_image
 from engine.planning.rollback.targets import ObjectKey, deployed_objects, is_used_by_rollback
 from engine.planning.undo import keeping
@@ -34,6 +35,8 @@ from engine.reactors.retention import RetentionPolicy
 Record = dict[str, str]
 """`{"Untagged": name}` or `{"Deleted": id}`."""
 Matcher = Callable[[ImageState], bool]
+Plan = Callable[[], Removal | None]
+"""Plans a removal from the current projections; returns None if there is nothing to remove."""
 UNUSED_FOR = "unused-for"
 
 
@@ -48,37 +51,36 @@ class ImageRemovals:
         self._prune_lock = trio.Lock()
         self._plans = RemovalPlans(store.views.images, store.views.containers)
         self._deployed: tuple[int, set[ObjectKey]] = (-1, set())
-        self._lock = trio.Lock()
-        """A plan is valid only until another removal changes the names."""
 
     async def remove(self, reference: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
         """Remove a name or an image, and wait until its layers have left the store."""
-        async with self._lock:
-            state, removal = self._plans.of(reference, force=force)
-            return await self._perform(state, removal, prune=prune, cause=cause)
+        images = self._store.views.images
+        plan = partial(self._plans.of, reference, force=force)
+        is_given_by_id = not images.resolve(reference).name
+        image_id = images.find(reference).image_id
+        records: list[Record] = []
+        while is_given_by_id and images.is_other_platform(image_id):  # Each round removes one of its names.
+            records += await self._perform(plan, prune=prune, cause=cause)
+        if not (records and images.is_gone(image_id)):
+            records += await self._perform(plan, prune=prune, cause=cause)
+        return records
 
     async def remove_platforms(
         self, reference: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
     ) -> list[Record]:
-        """Remove single images of an index, whose names move to its remaining local images.
+        """Take single platforms from a name. Their images are deleted unless other names have them too.
 
         Source: moby daemon/containerd/image_delete.go.
         """
         if not force:
             message = "Content will be removed from all images referencing this variant. Use —-force to force delete."
             raise Rejected(Reason.INVALID, message)
-        images = self._store.views.images
         records: list[Record] = []
         for platform in platforms:
-            state = images.for_exact_platform(reference, platform)
-            conflict = self._plans.conflict(state, references=(), force=True)
-            if conflict is not None:
-                raise conflict.refusal()
-            for index in state.indexes:
-                await self._images.registrar.hand_over(state.image_id, index, cause)
-            state = self._store.log.state(IMAGE, state.image_id)
-            removal = Removal(names=names_of(state), delete=True)
-            records += await self._perform(state, removal, prune=False, cause=cause)
+            removed = await self._perform(
+                partial(self._plans.of_platform, reference, platform), prune=False, cause=cause
+            )
+            records += removed or [{"Untagged": f"{reference} ({platform})"}]
         return records
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[Record], int]:
@@ -102,8 +104,8 @@ class ImageRemovals:
                     continue
                 if not matches(state):
                     continue
-                parts = (part for index in state.indexes for part in images.of_index(index))
-                sizes = {str(layer.chain_id): layer.size for image in (state, *parts) for layer in image.layers}
+                platforms = self._plans.platforms_of(images.names_of(state.image_id).all)
+                sizes = {str(layer.chain_id): layer.size for image in (state, *platforms) for layer in image.layers}
                 try:
                     records = await self._remove_unused(state, cause)
                     if not only_dangling and not records:
@@ -138,7 +140,8 @@ class ImageRemovals:
         prune = ImagePrune(self._store.views.images, self._dry_runs.containers_for(cause, dry_run=True))
         records: list[Record] = []
         reclaimed_bytes = 0
-        for state, removal in prune.removals(matches, only_dangling=only_dangling):
+        for removal in prune.removals(matches, only_dangling=only_dangling):
+            state = removal.image
             records += [{"Untagged": parse(name).familiar} for name in removal.names]
             if removal.delete:
                 layers = prune.unused_layers(state)
@@ -149,10 +152,14 @@ class ImageRemovals:
 
     async def _remove_unused(self, state: ImageState, cause: Cause) -> list[Record]:
         """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""
-        if not self._plans.is_unused(state):
-            return []
-        removal = self._plans.of_all_names(state)
-        return await self._perform(state, removal, prune=True, cause=cause, needs_space=True)
+        images = self._store.views.images
+        names = images.names_of(state.image_id)
+
+        def plan() -> Removal | None:
+            is_unchanged = not images.is_gone(state.image_id) and images.names_of(state.image_id) == names
+            return self._plans.of_all_names(state) if is_unchanged and self._plans.is_unused(state) else None
+
+        return await self._perform(plan, prune=True, cause=cause, needs_space=True)
 
     async def _remove_unused_tags(self, state: ImageState, cause: Cause) -> list[Record]:
         """For a prune of all images: remove the tags by which no container names an image that is in use."""
@@ -163,32 +170,34 @@ class ImageRemovals:
 
     # -- execution -----------------------------------------------------------------------------------------------------
 
-    async def _perform(
-        self, state: ImageState, removal: Removal, *, prune: bool, cause: Cause, needs_space: bool = False
-    ) -> list[Record]:
-        """Remove names or an image, and with `prune` its unnamed parents. `needs_space` is set by a prune."""
-        removed = (ObjectKind.IMAGE, state.image_id)
-        is_deployed = removed in self._deployed_objects()
-        terms = await self._retention.terms_for(cause, removed)
-        removal = removal.revised(self._store.log.newest(IMAGE, state.image_id))
-        if not (removal.names or removal.delete):
-            return []
-        if needs_space and self._is_in_use(state):
-            return []
-        kept = keeping.image(
-            terms, state, removal.names, deleted=removal.delete, needs_space=needs_space and not is_deployed
-        )
-        commands = (*kept, *removal.commands(state, self._store.clock.now_ns()))
-        committed = await self._store.log.execute(*commands, cause=cause)
+    async def _perform(self, plan: Plan, *, prune: bool, cause: Cause, needs_space: bool = False) -> list[Record]:
+        """Remove names or an image, then the other platforms of those names, and with `prune` its unnamed parents.
+
+        `needs_space` is set by a prune.
+        """
+        store = self._store
+        async with self._images.registrar.names_lock:
+            removal = plan()
+            if removal is None or not (removal.names or removal.narrowed or removal.delete):
+                return []
+            state = removal.image
+            removed = (ObjectKind.IMAGE, state.image_id)
+            is_deployed = removed in self._deployed_objects()
+            terms = await self._retention.terms_for(cause, removed)
+            if needs_space and self._is_in_use(state):
+                return []
+            platforms = self._plans.platforms_of(removal.names)
+            kept = keeping.image(terms, store.views.images, removal, needs_space=needs_space and not is_deployed)
+            commands = removal.commands(store.views.images, store.clock.now_ns())
+            with trio.CancelScope(shield=True):  # The next holder of the lock must see this commit.
+                committed = await store.log.execute(*kept, *commands, cause=cause)
         records = [{"Untagged": parse(name).familiar} for name in removal.names]
-        unnamed = Removal(names=(), delete=True)
         if removal.delete:
             layers = await self._removed_layers(state.image_id, committed.position)
             records += [{"Deleted": digest} for digest in (state.image_id, *layers)]
-            if prune and (parent := self._plans.parent_left(state)) is not None:
-                records += await self._perform(parent, unnamed, prune=True, cause=cause, needs_space=needs_space)
-        for sibling in self._plans.parts_left(state, removal.names):
-            records += await self._perform(sibling, unnamed, prune=prune, cause=cause, needs_space=needs_space)
+        for image_id in removal.leftovers(platforms, prune=prune):
+            leftover = partial(self._plans.of_leftover, image_id)
+            records += await self._perform(leftover, prune=prune, cause=cause, needs_space=needs_space)
         return records
 
     def _is_in_use(self, state: ImageState) -> bool:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from msgspec.structs import replace
-
 from engine.aggregates.image.image import FAILED_STEP, ImageState, ImageStatus
 from engine.aggregates.values.image.reference import parse
 from engine.lib.concurrency.waiting import Yielding
@@ -14,17 +12,19 @@ from engine.lib.gocompat import regexp, regexp_limits
 from engine.lib.gocompat.timestamps import timestamp_ns
 from engine.operations.filters import Filters
 from engine.operations.prune import matches_label_filters
-from engine.projections.images import Images
+from engine.projections.images import Images, Names
 
 LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "reference", "until"})
 _WILDCARDS = frozenset("*?[\\")
 _GLOB_PART = regexp.compile(r"(?s)\\.|\[[^\]]*\]?|.")
 
 
-async def select_images(images: Images, filters: Filters, now_ns: int, *, include_all: bool) -> list[ImageState]:
-    """Return the images that match the filters, newest first.
+async def select_images(
+    images: Images, filters: Filters, now_ns: int, *, include_all: bool
+) -> list[tuple[ImageState, Names]]:
+    """Return the images that match the filters, newest first, with those of their names that match.
 
-    Intermediate images, and the unnamed images of an index, are returned only with `include_all`.
+    Intermediate images are returned only with `include_all`, and the other platforms of a name never.
 
     Raises:
         Rejected: A filter is invalid, or names an image that does not exist.
@@ -36,33 +36,28 @@ async def select_images(images: Images, filters: Filters, now_ns: int, *, includ
     upper_bounds += [timestamp_ns(text, now_ns=now_ns) for text in filters.get("until")]
     before = min(upper_bounds, default=None)
     since = max((images.find(name).created_at for name in filters.get("since")), default=None)
-    selected = [
-        state
-        async for state in Yielding(images)
-        if state.status is ImageStatus.READY
-        and (before is None or state.created_at < before)
-        and (since is None or state.created_at > since)
-        and matches_label_filters(filters, state.labels)
-        and (dangling is None or dangling == images.is_dangling(state))
-        and (include_all or _is_listed_by_default(state, images, wants_dangling=bool(dangling)))
-    ]
-    if "reference" in filters:
-        matches = _reference_matcher(filters.get("reference"))
-        selected = list(filter(_named, [_narrowed(state, matches) async for state in Yielding(selected)]))
-    return sorted(selected, key=lambda state: (state.created_at, state.added_at), reverse=True)
+    matches = _reference_matcher(filters.get("reference")) if "reference" in filters else None
+    selected = []
+    async for state in Yielding(images):
+        is_in_period = (before is None or state.created_at < before) and (since is None or state.created_at > since)
+        if state.status is not ImageStatus.READY or not (is_in_period and matches_label_filters(filters, state.labels)):
+            continue
+        if dangling is not None and dangling != images.is_dangling(state.image_id):
+            continue
+        names = images.names_of(state.image_id)
+        if matches is not None:
+            names = Names.of(filter(matches, names.all))
+        if names.all or (matches is None and _is_listed(state, images, include_all, wants_dangling=bool(dangling))):
+            selected.append((state, names))
+    return sorted(selected, key=lambda row: (row[0].created_at, row[0].added_at), reverse=True)
 
 
-def _is_listed_by_default(state: ImageState, images: Images, *, wants_dangling: bool) -> bool:
-    if _named(state):
-        return True
-    if state.image_id in images.parents or images.is_part(state):
+def _is_listed(state: ImageState, images: Images, include_all: bool, *, wants_dangling: bool) -> bool:
+    """Return whether an image without a name is listed."""
+    if images.is_other_platform(state.image_id):
         return False
     is_kept_for_builds = bool(state.bases) or state.origin == FAILED_STEP
-    return wants_dangling or not is_kept_for_builds
-
-
-def _named(state: ImageState) -> bool:
-    return bool(state.references or state.repository_digests)
+    return include_all or (state.image_id not in images.parents and (wants_dangling or not is_kept_for_builds))
 
 
 def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
@@ -98,15 +93,6 @@ def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
             raise too_large from error
 
     return matches
-
-
-def _narrowed(state: ImageState, matches: Callable[[str], bool]) -> ImageState:
-    """Return the image with only the names that match."""
-    return replace(
-        state,
-        references=frozenset(filter(matches, state.references)),
-        repository_digests=frozenset(filter(matches, state.repository_digests)),
-    )
 
 
 def _expression_of(glob: str) -> str:

@@ -27,7 +27,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.successors import SuccessorRemover
-from engine.planning.image import removal as image_removal
+from engine.planning.image.removal import RemovalPlans
 from engine.planning.image.requests import PullRequest
 from engine.planning.network.create import taken_subnets
 from engine.planning.rollback.targets import forgetting_warnings, projects_needing
@@ -355,7 +355,7 @@ class UndoOperations:
         image = record.removed.image
         assert image is not None, "only images are pulled"
         failures = []
-        platforms = {member.index.digest: member.platform for member in image.indexes}
+        platforms = image.platforms()
         for source in _sources(image):
             reference = parse(source)
             request = PullRequest(
@@ -390,28 +390,27 @@ class UndoOperations:
         """Yield the restored digests whose index or manifest an image had and now lacks, with its platform there."""
         image = record.removed.image
         assert image is not None, "only images are pulled"
-        own = image.added
-        platforms = {own.manifest.digest: own.platform} if own.manifest else {}
-        platforms |= {member.index.digest: member.platform or own.platform for member in image.indexes}
+        platforms = image.platforms()
         for name in [name for other in records if other.removed.image for name in other.removed.image.digests]:
             digest = Digest(name.partition("@")[2])
-            state = self._store.views.images.get(record.removed.key)
-            if state is None or digest not in platforms or digest in state.indexes or state.has_manifest(digest):
-                continue
-            yield parse(name), platforms[digest]
+            if digest in platforms and digest not in self._store.views.images.documents_of(record.removed.key).digests:
+                yield parse(name), platforms[digest]
 
     async def _remove_pulled(self, pulled: Sequence[ImageID], records: Sequence[KeptState], cause: Cause) -> None:
         """Remove the images that were pulled for a restore which has failed."""
         store = self._store
         if not all(store.log.newest(KEPT, record.kept_id).status is KeptStatus.KEPT for record in records):
             return  # Restored after all, by this request or another.
+        plans = RemovalPlans(store.views.images, store.views.containers)
         for image_id in pulled:
-            state = store.log.newest(IMAGE, image_id)
-            if not state.references and not store.views.containers.using_image(image_id):
-                removal = image_removal.Removal(names=image_removal.names_of(state), delete=True)
-                with suppress(Rejected, DriverError):
-                    await store.log.execute(*removal.commands(state, store.clock.now_ns()), cause=cause)
-                    await store.pump.outcome(IMAGE, image_id, lambda now: now.status is not ImageStatus.REMOVING)
+            with suppress(Rejected, DriverError):
+                async with self._images.registrar.names_lock:
+                    state = store.views.images.find(image_id)
+                    if store.views.images.names_of(image_id).tags or store.views.containers.using_image(image_id):
+                        continue
+                    commands = plans.of_all_names(state).commands(store.views.images, store.clock.now_ns())
+                    await store.log.execute(*commands, cause=cause)
+                await store.pump.outcome(IMAGE, image_id, lambda now: now.status is not ImageStatus.REMOVING)
 
     # -- the outcome ---------------------------------------------------------------------------------------------------
 

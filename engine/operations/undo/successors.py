@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
@@ -34,7 +35,9 @@ class SuccessorRemover:
         volumes: VolumeOperations,
         retention: RetentionPolicy,
         sizes: Sizes,
+        names_lock: trio.Lock,
     ) -> None:
+        self._names_lock = names_lock
         self._store = store
         self._containers = containers
         self._pruner = pruner
@@ -87,7 +90,10 @@ class SuccessorRemover:
             await self._networks.remove(network, cause)
         for volume in successors.volumes:
             await self._volumes.remove(volume.name, cause, force=False)
-        await self._store.log.execute(*untagging(successors, await self._terms(cause)), cause=cause)
+        new_terms = await self._terms(cause)
+        async with self._names_lock:
+            with trio.CancelScope(shield=True):  # The next holder of the lock must see this commit.
+                await self._store.log.execute(*untagging(successors, self._store.views, new_terms), cause=cause)
 
     async def _terms(self, cause: Cause) -> Callable[[], Terms]:
         """Return a function that gives the terms for one more object."""

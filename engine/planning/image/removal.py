@@ -5,19 +5,22 @@ Pure. Owns the conflicts and their messages. Source: moby daemon/images/image_de
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage
-from engine.aggregates.values.ids import short
-from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.ids import ImageID, short
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import familiar, parse
+from engine.aggregates.values.image.target import Target
 from engine.lib.errors import Reason, Rejected
-from engine.planning import transactions
+from engine.planning.image.names import change_names
 from engine.projections.containers import Containers
-from engine.projections.images import Images
+from engine.projections.images import Images, Names, Resolved
 
 
 class Conflict(msgspec.Struct, frozen=True):
@@ -37,54 +40,93 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         implied: The digests among `names` that go only because their repository's last tag does.
+        narrowed: The names that lose only this image, with their targets afterwards.
     """
 
-    names: tuple[str, ...]
+    image: ImageState
+    names: tuple[str, ...] = ()
     delete: bool
     implied: tuple[str, ...] = ()
+    narrowed: Mapping[str, Target] = {}
 
-    def revised(self, newest: ImageState) -> Removal:
-        """Return the removal for the image as it is at the commit. A name that it has got since the plan keeps it."""
-        has_other_names = not set(names_of(newest)) <= set(self.names)
-        return msgspec.structs.replace(self, delete=False) if has_other_names else self
-
-    def commands(self, state: ImageState, at: int) -> tuple[Command, ...]:
+    def commands(self, images: Images, at: int) -> tuple[Command, ...]:
         """Return the commands of one transaction."""
-        untagged = transactions.untag(state.image_id, self.names, self.implied)
-        return (*untagged, RemoveImage(image_id=state.image_id, at=at)) if self.delete else untagged
+        targets = {**dict.fromkeys(self.names), **self.narrowed}
+        deletions = (RemoveImage(image_id=self.image.image_id, at=at),) if self.delete else ()
+        return tuple(change_names(images, targets, at, implied=self.implied, deletions=deletions))
+
+    def leftovers(self, platforms: Iterable[ImageState], *, prune: bool) -> list[ImageID]:
+        """Return the images that may be unused afterwards: with `prune` the parent, and the names' other platforms."""
+        parents = [self.image.parent] if self.delete and prune and self.image.parent else []
+        return [*parents, *(other.image_id for other in platforms if other.image_id != self.image.image_id)]
 
 
 class RemovalPlans:
-    """Makes plans from all images and containers."""
+    """Makes plans from all images and containers. No plan takes an image from a name that it was not given."""
 
     def __init__(self, images: Images, containers: Containers) -> None:
         self._images = images
         self._containers = containers
 
-    def of(self, text: str, *, force: bool) -> tuple[ImageState, Removal]:
-        """Plan the removal of an image by id or name. Raises Rejected: NOT_FOUND, CONFLICT."""
-        state = self._images.find(text)
+    def of(self, text: str, *, force: bool) -> Removal:
+        """Plan the removal of an image by id, digest or name.
+
+        For the id of another platform of a name, that is the removal of this name, which needs `force`.
+
+        Raises:
+            Rejected: NOT_FOUND, or CONFLICT.
+        """
+        resolved = self._images.resolve(text)
+        state = resolved.image
         if state.status is ImageStatus.REMOVING:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {text}")
-        if text in state.indexes:  # buildx prints the digest of an index as the id.
-            return state, self._by_index(state, text, force)
-        return state, self._by_id(state, force) if is_id(state, text) else self._by_name(state, text, force)
+        if resolved.name:
+            return self._by_name(resolved, text, force)
+        # buildx prints the digest of an index as the id.
+        return self._by_id(state, force) if is_id(state, text) else self._by_digest(resolved, force)
 
-    def _by_index(self, state: ImageState, index: str, force: bool) -> Removal:
+    def of_platform(self, text: str, platform: Platform) -> Removal:
+        """Plan to take one platform from a name, or from all names of a digest or an id. Raises as `of` does."""
+        resolved = self._images.resolve_exactly(text, platform)
+        state = resolved.image
+        if conflict := self.conflict(state, references=(), force=True):
+            raise conflict.refusal()
+        names = self._images.names_leading_to(state.image_id).all
+        targets = {name: named.target for name in names if (named := self._images.named(name))}
+        given = [name for name, target in targets.items() if target.digest == resolved.target.digest]
+        if resolved.name:
+            given = [resolved.name, *_implied_digests(resolved.name, Names.of(given))]
+        elif is_id(state, text):
+            given = list(dict.fromkeys((*given, *self._images.names_of(state.image_id).all)))
+        delete = len(given) == len(names)
+        narrowed = {}
+        for name in given:
+            without_image = replace(targets[name], without=(*targets[name].without, state.image_id))
+            if rest := self._images.default_of(without_image):
+                narrowed[name] = replace(targets[name] if delete else without_image, image_id=rest.image.image_id)
+        emptied = Names.of(name for name in given if name not in narrowed).all
+        return Removal(image=state, names=emptied, delete=delete, narrowed=narrowed)
+
+    def _by_digest(self, resolved: Resolved, force: bool) -> Removal:
         """Like `_by_id`, but the image stays with its tags that refer to something else."""
-        names = tuple(name for name in names_of(state) if self._images.index_of(state, name) == index)
-        if state.references.issubset(names):
+        state = resolved.image
+        listed = self._images.names_of(state.image_id)
+        digest = resolved.target.digest
+        names = Names.of(name for name in listed.all if self._images.resolve(name).target.digest == digest)
+        if names.tags == listed.tags:
             return self._by_id(state, force)
-        if not force and len(state.references.intersection(names)) > 1:
-            raise Conflict(index, "image is referenced in multiple repositories").refusal()
-        return Removal(names=names, delete=False)
+        if not force and len(names.tags) > 1:
+            raise Conflict(digest, "image is referenced in multiple repositories").refusal()
+        return Removal(image=state, names=names.all, delete=False)
 
-    def _by_name(self, state: ImageState, text: str, force: bool) -> Removal:
+    def _by_name(self, resolved: Resolved, text: str, force: bool) -> Removal:
         """Remove one name, and the repository's digests if this was its last tag.
 
         After its last name the image is deleted, unless something uses it, which is not an error here.
         """
-        if not force and single_reference(state):
+        state = resolved.image
+        listed = self._images.names_of(state.image_id)
+        if not force and single_reference(listed):
             user = next(iter(self._users(state)), None)
             if user is not None:
                 raise Rejected(
@@ -92,32 +134,35 @@ class RemovalPlans:
                     f'conflict: unable to remove repository reference "{text}" (must force) - container '
                     f"{short(user.container_id)} is using its referenced image {short(state.image_id)}",
                 )
-        reference = parse(text).with_default_tag()
-        name = str(reference)
-        if name not in state.references | state.repository_digests:
-            name = f"{reference.repository}@{reference.digest}"
-        names = [name]
-        prefix = f"{reference.repository}:"
-        tags_left = any(other.startswith(prefix) and other != name for other in state.references)
-        if name in state.references and not tags_left:
-            names += sorted(
-                digest for digest in state.repository_digests if digest.startswith(f"{reference.repository}@")
-            )
-        remaining = [other for other in names_of(state) if other not in names]
-        is_needed = bool(remaining) or self._images.is_in_index_of_another(state)
-        delete = not is_needed and self.conflict(state, references=(), force=force) is None
-        return Removal(names=tuple(names), delete=delete, implied=tuple(names[1:]))
+        implied = _implied_digests(resolved.name, listed)
+        names = (resolved.name, *implied)
+        delete = not self._has_other_names(state, names) and self.conflict(state, references=(), force=force) is None
+        return Removal(image=state, names=names, delete=delete, implied=implied)
 
     def _by_id(self, state: ImageState, force: bool) -> Removal:
-        references = () if single_reference(state) else names_of(state)
-        conflict = self.conflict(state, references=references, force=force)
+        listed = self._images.names_of(state.image_id)
+        conflict = self.conflict(state, references=() if single_reference(listed) else listed.all, force=force)
         if conflict is not None:
             raise conflict.refusal()
-        return self.of_all_names(state) if names_of(state) else Removal(names=(), delete=True)
+        if not self._images.is_other_platform(state.image_id):
+            return self.of_all_names(state)
+        name = self._images.names_leading_to(state.image_id).all[0]
+        if not force:
+            platform = self._images.resolve_image(state, name).platform
+            message = (
+                f"image is the platform {platform} of {familiar(name)}, which --force would remove with all its "
+                f"platforms; to remove only this one, run `docker rmi --force --platform {platform} {familiar(name)}`"
+            )
+            raise Conflict(state.image_id, message).refusal()
+        return self.of(name, force=True)
 
     def of_all_names(self, state: ImageState) -> Removal:
-        """Remove an image with all its names. If it is also a platform of another name, it stays as a part of that."""
-        return Removal(names=names_of(state), delete=not self._images.is_in_index_of_another(state))
+        """Remove an image with the names for which it is listed. It stays if it is also a platform of another name."""
+        names = self._images.names_of(state.image_id).all
+        return Removal(image=state, names=names, delete=not self._has_other_names(state, names))
+
+    def _has_other_names(self, state: ImageState, names: Iterable[str]) -> bool:
+        return not set(names).issuperset(self._images.names_leading_to(state.image_id).all)
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
         """Return the first conflict, in moby's order. Each name in `references` counts as a conflict."""
@@ -143,9 +188,8 @@ class RemovalPlans:
 
     def is_unused(self, state: ImageState) -> bool:
         """Return whether nothing uses an image, and no container uses another platform of one of its names."""
-        indexes = {self._images.index_of(state, name) for name in names_of(state)}
-        parts = (part for index in indexes for part in self._images.of_index(index))
-        return self.conflict(state, references=()) is None and not any(map(self._users, parts))
+        others = self.platforms_of(self._images.names_of(state.image_id).all)
+        return self.conflict(state, references=()) is None and not any(map(self._users, others))
 
     def unused_tags(self, state: ImageState) -> list[str]:
         """Return the tags of an image that none of its containers refers to; none if the image has no container.
@@ -156,29 +200,30 @@ class RemovalPlans:
         if not users or self._containers.mounting_image(state.image_id):
             return []
         names = [user.config.image for user in users]
-        tags = sorted(state.references)
+        tags = list(self._images.names_of(state.image_id).tags)
         unused = [tag for tag in tags if not any(_needs_tag(name, tag) for name in names)]
         return unused[:-1] if unused == tags else unused
 
-    def parent_left(self, state: ImageState) -> ImageState | None:
-        """Return the parent of a deleted image if it has no name and nothing uses it."""
-        parent = self._images.get(state.parent) if state.parent else None
-        if parent is None or names_of(parent) or self._images.is_part(parent):
-            return None
-        return parent if self.conflict(parent, references=()) is None else None
+    def platforms_of(self, names: Iterable[str]) -> list[ImageState]:
+        """Return the images that these names have for any platform."""
+        targets = dict.fromkeys(named.target for named in map(self._images.named, names) if named)
+        choices = (choice for target in targets for choice in self._images.choices(target))
+        return list({choice.image.image_id: choice.image for choice in choices}.values())
 
-    def parts_left(self, state: ImageState, names: Iterable[str]) -> list[ImageState]:
-        """Return unused images that were kept only as parts of an index with one of these names."""
-        indexes = dict.fromkeys(state.tagged_indexes.get(name, name.partition("@")[2]) for name in names)
-        return [
-            part
-            for index in indexes
-            for part in self._images.of_index(index)
-            if part.image_id != state.image_id
-            and part.status is ImageStatus.READY
-            and not (names_of(part) or self._images.is_part(part))
-            and self.conflict(part, references=()) is None
-        ]
+    def of_leftover(self, image_id: str) -> Removal | None:
+        """Plan to delete a parent or another platform of a removed image; None if it has a name or is in use."""
+        state = self._images.get(image_id)
+        if state is None or state.status is not ImageStatus.READY or self._has_other_names(state, ()):
+            return None
+        return Removal(image=state, delete=True) if self.conflict(state, references=()) is None else None
+
+
+def _implied_digests(name: str, names: Names) -> tuple[str, ...]:
+    """Return the digests among `names` that go with a name, because it is the last tag of their repository."""
+    repository = parse(name).repository
+    if [tag for tag in names.tags if tag.startswith(f"{repository}:")] != [name]:
+        return ()
+    return tuple(digest for digest in names.digests if digest.startswith(f"{repository}@"))
 
 
 def _needs_tag(name: str, tag: str) -> bool:
@@ -195,19 +240,11 @@ def _needs_tag(name: str, tag: str) -> bool:
     )
 
 
-def names_of(state: ImageState) -> tuple[str, ...]:
-    """Return the tags, then the digests."""
-    return (*sorted(state.references), *sorted(state.repository_digests))
-
-
 def is_id(state: ImageState, text: str) -> bool:
     """Whether the user's text is the image's id or a prefix of it."""
     return state.image_id.startswith(text) or state.image_id.partition(":")[2].startswith(text)
 
 
-def single_reference(state: ImageState) -> bool:
-    """Whether the image has at most one tag, and all its names are in one repository. False without any name."""
-    names = names_of(state)
-    if len(names) <= 1:
-        return len(names) == 1
-    return len(state.references) <= 1 and len({parse(name).repository for name in names}) == 1
+def single_reference(names: Names) -> bool:
+    """Whether there is at most one tag, and all names are in one repository. False without any name."""
+    return len(names.tags) <= 1 and len({parse(name).repository for name in names.all}) == 1

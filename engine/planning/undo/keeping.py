@@ -5,27 +5,27 @@ Each function returns the commands that accompany a removal in its transaction: 
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 import msgspec
 
 from engine.aggregates.container.events import ContainerCreated, EarlierRuns
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageAdded, ImageState
+from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import KeepObject, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.network.network import NetworkCreateRequested, NetworkState
 from engine.aggregates.values.container.signals import SIGKILL
-from engine.aggregates.values.ids import Digest, KeptID, short
+from engine.aggregates.values.ids import KeptID, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.aggregates.volume import VolumeCreated, VolumeState
 from engine.planning.container.status import is_stopped
+from engine.planning.image.removal import Removal
 from engine.planning.undo.actors import program_of
 from engine.planning.undo.removals import SINGLE_COMMAND_PROGRAMS
+from engine.projections.images import Images
 from engine.projections.networks import Networks
 
 ORCHESTRATORS = frozenset({"cri-dockerd", "k3s", "kubelet", "nomad"})
@@ -151,13 +151,12 @@ def network(terms: Terms | None, state: NetworkState) -> Commands:
     return terms.keep(removed, lost)
 
 
-def image(
-    terms: Terms | None, state: ImageState, names: Collection[str], *, deleted: bool, needs_space: bool = False
-) -> Commands:
+def image(terms: Terms | None, images: Images, removal: Removal, *, needs_space: bool = False) -> Commands:
     """Keep the names that an image loses, and the image if it is deleted.
 
     With `needs_space`, its layers are kept only if no registry has had them.
     """
+    state = removal.image
     if terms is None or state.platform is None or state.config is None:
         return ()
     added = ImageAdded(
@@ -166,26 +165,29 @@ def image(
         created_at=state.created_at,
         layers=state.layers,
         config=state.config,
-        manifest=state.manifest,
         labels=state.labels,
         parent=state.parent,
         origin="undo",
     )
+    # A name that loses a deleted image gets it back with the image, because its index still lists it.
+    names = removal.names if removal.delete else (*removal.names, *removal.narrowed)
+    targets = {name: images.resolve(name).current_target for name in names}
     removed_image = RemovedImage(
         added=added,
-        deleted=deleted,
-        tags={name: state.tagged_indexes.get(name, Digest("")) for name in names if name in state.references},
-        digests=tuple(name for name in names if name in state.repository_digests),
+        deleted=removal.delete,
+        target=images.resolve(state.image_id).target,
+        tags={name: target for name, target in targets.items() if "@" not in name},
+        digests={name: target for name, target in targets.items() if "@" in name},
         sources=tuple(sorted(state.sources)),
-        indexes=tuple(state.indexes.values()),
+        documents=images.documents_of(state.image_id),
         compressed=state.compressed,
-        blobs=tuple(sorted(state.blobs)),
+        blobs=tuple(sorted(images.blobs_of(state))),
         signatures=state.signatures,
     )
     name = next((parse(name).familiar for name in names), short(state.image_id.removeprefix("sha256:")))
     removed = RemovedObject(kind=ObjectKind.IMAGE, key=state.image_id, name=name, image=removed_image)
     pruned = "a prune does not keep layers that can be pulled again" if needs_space and state.sources else ""
-    return terms.keep(removed, (terms.no_room or terms.no_room_for_images or pruned) if deleted else "")
+    return terms.keep(removed, (terms.no_room or terms.no_room_for_images or pruned) if removal.delete else "")
 
 
 def only_listed(terms: Terms | None, kind: ObjectKind, name: str, reason: str) -> Commands:

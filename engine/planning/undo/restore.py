@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import ALL_DECIDERS, CONTAINER, IMAGE, KEPT, NETWORK, VOLUME
+from engine.aggregates.catalog import ALL_DECIDERS, CONTAINER, IMAGE, IMAGE_NAME, KEPT, MANIFEST, NETWORK, VOLUME
 from engine.aggregates.container.commands import StartContainer
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.shared_namespaces import namespace_owners
@@ -21,21 +21,25 @@ from engine.aggregates.network.network import CreateNetwork, NetworkSettings, Ne
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import ContainerID, Digest, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Target, image_alone
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import overlap
 from engine.aggregates.volume import CreateVolume, RestoreVolume
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
 from engine.planning.container.create import checked_name
+from engine.planning.image.names import change_names, keep_target, record_documents
 from engine.planning.image.references import tag_reference
 from engine.planning.network import ipam
 from engine.planning.network.create import PREDEFINED_NAMES, occupied_subnets
 from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.undo.successors import successor_of_tag
 from engine.planning.volume import check_name
 from engine.projections.containers import Containers
 from engine.projections.images import Images
 from engine.projections.kept import KeptObjects
 from engine.projections.networks import Networks
+from engine.projections.states import States
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 
@@ -104,7 +108,7 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
 def _other_platforms(records: Sequence[KeptState], views: Views) -> list[KeptState]:
     """Return the images without a name that were deleted with a tag of their index, each from its first removal."""
     images = [(record.at, record.removed.image) for record in records if record.removed.image is not None]
-    untagged_at = {index: at for at, image in images for index in image.tags.values() if index}
+    untagged_at = {target.digest: at for at, image in images for target in image.tags.values()}
     restored = {record.removed.key for record in records}
     parts: dict[str, KeptState] = {}
     for record in views.kept.listed() if untagged_at else ():
@@ -112,8 +116,8 @@ def _other_platforms(records: Sequence[KeptState], views: Views) -> list[KeptSta
         key = record.removed.key
         if image is None or image.tags or not record.is_restorable or key in restored:
             continue
-        existing = views.images.get(key)
-        lacking = {member.index.digest for member in image.indexes} - set(existing.indexes if existing else ())
+        present = {index.descriptor.digest for index in views.images.indexes_of(key)}
+        lacking = {index.descriptor.digest for index in image.documents.indexes} - present
         if any(untagged_at.get(index, math.inf) <= record.at for index in lacking):
             parts.setdefault(key, record)
     return list(parts.values())
@@ -190,8 +194,10 @@ def _renamed(record: KeptState, name: str) -> KeptState:
         settings = replace(removed.network.settings, name=name)
         removed = replace(removed, network=replace(removed.network, settings=settings))
     elif removed.image is not None:
-        index = next(iter(removed.image.tags.values()), Digest(""))
-        removed = replace(removed, image=replace(removed.image, tags={str(tag_reference(name, "")): index}, digests=()))
+        target = next(iter(removed.image.tags.values()), removed.image.target)
+        removed = replace(
+            removed, image=replace(removed.image, tags={str(tag_reference(name, "")): target}, digests={})
+        )
     else:
         check_name(name)
         removed = replace(removed, key=name)
@@ -280,59 +286,50 @@ def _following_names(created: ContainerCreated, network_ids: set[NetworkID]) -> 
 
 def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Command]:
     """Add the images that do not exist, and their names. Of two records with one name, the first gets it."""
-    named: set[str] = set()
+    targets: dict[str, Target] = {}
     for record in records:
         image = record.removed.image
         if image is None:
             continue
         image_id = ImageID(record.removed.key)
-        existing = views.images.get(image_id)
-        yield from _added(image_id, image) if existing is None else (images.RequireImage(image_id=image_id),)
-        tags = image.tags
-        if existing is not None:
-            members = _kept_memberships(record, existing)
-            yield from (images.RecordIndex(image_id=image_id, **msgspec.structs.asdict(member)) for member in members)
-            tags = _tags_within(image, {*existing.indexes, *(member.index.digest for member in members)})
-        for name, index in tags.items():
-            if views.images.owner(name) not in ("", image_id):
+        exists = views.images.get(image_id) is not None
+        yield from (images.RequireImage(image_id=image_id),) if exists else _added(image_id, image)
+        # An image that has arrived again gets its former manifests back only if their blobs were kept.
+        documents = NO_DOCUMENTS if exists and record.held_image is None else image.documents
+        yield from record_documents(documents)
+        ways = _ways_to(image_id, documents, views.images.documents_of(image_id))
+        for name, target in image.tags.items():
+            if successor_of_tag(name, target, views) is not None:
                 familiar = parse(name).familiar
                 hint = OTHER_NAME.format(name=familiar)
                 raise Rejected(Reason.CONFLICT, f"the name {familiar} belongs to another image now; {hint}")
-            if name not in named:
-                named.add(name)
-                yield from transactions.tag(image_id, name, "", at, index)
-        for name in image.digests:
-            # The digest of an index may have moved to another of its images.
-            if name not in named and not views.images.owner(name):
-                named.add(name)
-                yield images.RecordRepositoryDigest(image_id=image_id, reference=name)
+        for name, target in {**image.tags, **image.digests}.items():
+            current = views.images.named(name)
+            if "@" in name and current is not None and current.target.digest != target.digest:
+                continue
+            if target.digest in ways:
+                is_gone = views.images.is_gone(target.image_id)  # After `rmi --platform`, it may be another image.
+                targets.setdefault(name, replace(target, image_id=image_id) if is_gone else target)
+            elif current is None:
+                targets.setdefault(name, image_alone(image_id))
+        if not exists and not (image.tags or image.digests):
+            yield from keep_target(views.images, image_id, image.target)
+    yield from change_names(views.images, targets, at)
 
 
-def _kept_memberships(record: KeptState, existing: images.ImageState) -> list[images.Membership]:
-    """Return the indexes and manifests of a deleted image that has arrived again, if their blobs were kept."""
-    image = record.held_image
-    if image is None:
-        return []
-    members = list(image.indexes)
-    manifest = image.added.manifest
-    if manifest is not None and not existing.has_manifest(manifest.digest):
-        members.append(images.Membership(index=manifest, manifest=manifest))
-    # A membership may leave out the blobs of the image's own manifest, which is another one now.
-    blobs = tuple(layer.blob for layer in image.added.layers)
-    return [replace(member, layers=blobs) if member.manifest == manifest else member for member in members]
-
-
-def _tags_within(image: RemovedImage, indexes: set[Digest]) -> dict[str, Digest]:
-    """Return the removed tags, each with the index or manifest that it referred to, or "" if that is not available."""
-    own = image.added.manifest.digest if image.added.manifest else Digest("")
-    targets = {name: index or own for name, index in image.tags.items()}
-    return {name: target if target in indexes else Digest("") for name, target in targets.items()}
+def _ways_to(image_id: ImageID, *recorded: Documents) -> set[Digest]:
+    """Return the digests of the targets that lead to an image through these documents."""
+    config = Digest(image_id)
+    manifests = (manifest for documents in recorded for manifest in documents.manifests)
+    ways = {config, *(manifest.descriptor.digest for manifest in manifests if manifest.config.digest == config)}
+    indexes = (index for documents in recorded for index in documents.indexes)
+    return ways | {index.descriptor.digest for index in indexes if any(entry.digest in ways for entry in index.entries)}
 
 
 def _added(image_id: ImageID, image: RemovedImage) -> Iterator[Command]:
-    yield images.AddImage(image_id=image_id, **msgspec.structs.asdict(image.added))
-    for member in image.indexes:
-        yield images.RecordIndex(image_id=image_id, **msgspec.structs.asdict(member))
+    added = msgspec.structs.asdict(image.added)
+    del added["manifest"]
+    yield images.AddImage(image_id=image_id, **added)
     for layer, blob in image.compressed.items():
         yield images.RecordCompressedLayer(image_id=image_id, layer=layer, blob=blob)
     for signature in image.signatures:
@@ -366,18 +363,26 @@ class Rehearsal:
     def views(self, before: Views) -> Views:
         """Return the projections with the rehearsed states of containers, networks, volumes, images and removals."""
         after = replace(
-            before, containers=Containers(), networks=Networks(), volumes=Volumes(), images=Images(), kept=KeptObjects()
+            before,
+            containers=Containers(),
+            networks=Networks(),
+            volumes=Volumes(),
+            images=Images(before.images.host),
+            kept=KeptObjects(),
         )
-        for decider, keys, copy in (
-            (CONTAINER, before.containers.keys(), after.containers),
-            (NETWORK, before.networks.keys(), after.networks),
-            (VOLUME, before.volumes.keys(), after.volumes),
-            (IMAGE, before.images.keys(), after.images),
-            (KEPT, before.kept.keys(), after.kept),
-        ):
+        projections: list[tuple[Decider[Any], States[Any], States[Any]]] = [
+            (CONTAINER, before.containers, after.containers),
+            (NETWORK, before.networks, after.networks),
+            (VOLUME, before.volumes, after.volumes),
+            (IMAGE, before.images, after.images),
+            (IMAGE_NAME, before.images.parts[IMAGE_NAME.name], after.images.parts[IMAGE_NAME.name]),
+            (MANIFEST, before.images.parts[MANIFEST.name], after.images.parts[MANIFEST.name]),
+            (KEPT, before.kept, after.kept),
+        ]
+        for decider, original, copy in projections:
             prefix = decider.stream("")
             rehearsed = (stream.removeprefix(prefix) for stream in self._states if stream.startswith(prefix))
-            for key in (*keys, *rehearsed):
+            for key in (*original.keys(), *rehearsed):
                 copy.settle(decider.stream(key), self.state(decider, key))
         return after
 

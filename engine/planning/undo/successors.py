@@ -14,9 +14,12 @@ from engine.aggregates.kept import KeepObject, KeptState, ObjectKind
 from engine.aggregates.network.network import NetworkState, RemoveNetwork, ReportNetworkRemoved
 from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.container.compose import replica_of
+from engine.aggregates.values.image.target import Target
 from engine.aggregates.volume import RemoveVolume, ReportVolumeRemoved, VolumeState
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
+from engine.planning.image.names import change_names
+from engine.planning.image.removal import Removal
 from engine.planning.undo import keeping
 from engine.projections.views import Views
 
@@ -55,10 +58,18 @@ def successors_of(records: Sequence[KeptState], views: Views) -> Successors:
         tag: owner
         for record in records
         if record.removed.image is not None
-        for tag in record.removed.image.tags
-        if (owner := views.images.get(views.images.owner(tag))) and owner.image_id != record.removed.key
+        for tag, target in record.removed.image.tags.items()
+        if (owner := successor_of_tag(tag, target, views))
     }
     return Successors(containers=containers, users=users, networks=networks, volumes=volumes, tags=tags)
+
+
+def successor_of_tag(tag: str, removed: Target, views: Views) -> ImageState | None:
+    """Return the image of a tag that has got both another target and another image since its removal."""
+    current = views.images.named(tag)
+    if current is None or current.target.digest == removed.digest or current.image.image_id == removed.image_id:
+        return None
+    return current.image
 
 
 def superseded(views: Views) -> set[str]:
@@ -96,7 +107,7 @@ def removal_of(successors: Successors, views: Views, new_terms: Callable[[], kee
         yield from keeping.volume(terms, volume)
         yield RemoveVolume(name=volume.name, at=terms.at)
         yield ReportVolumeRemoved(name=volume.name)
-    yield from untagging(successors, new_terms)
+    yield from untagging(successors, views, new_terms)
 
 
 def check_kept(removal: Sequence[Command]) -> None:
@@ -110,8 +121,9 @@ def not_kept(objects: str, reason: str) -> Rejected:
     return Rejected(Reason.CONFLICT, f"cannot replace {objects}, because that could not be undone: {reason}")
 
 
-def untagging(successors: Successors, new_terms: Callable[[], keeping.Terms]) -> Iterator[Command]:
-    """Yield the transaction that removes and keeps the tags."""
-    for tag, image in successors.tags.items():
-        yield from keeping.image(new_terms(), image, [tag], deleted=False)
-        yield from transactions.untag(image.image_id, [tag])
+def untagging(successors: Successors, views: Views, new_terms: Callable[[], keeping.Terms]) -> Iterator[Command]:
+    """Yield the transaction that removes and keeps those of the tags that still exist."""
+    current = {tag: named.image for tag in successors.tags if (named := views.images.named(tag))}
+    for tag, image in current.items():
+        yield from keeping.image(new_terms(), views.images, Removal(image=image, names=(tag,), delete=False))
+    yield from change_names(views.images, dict.fromkeys(current), at=0)

@@ -21,9 +21,8 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.merge import inherit
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import AddImage, ImageState
 from engine.aggregates.values.container.config import ContainerConfig
-from engine.aggregates.values.ids import DiffID, ImageID
+from engine.aggregates.values.ids import DiffID, Digest, ImageID
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, descriptor_of
 from engine.aggregates.values.image.layers import chain_id
@@ -32,6 +31,7 @@ from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer, chunks
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, most_relevant_error
 from engine.lib.gocompat.rfc3339 import fixed_time_of
+from engine.projections.images import Resolved
 from engine.reactors.image.content.holds import Hold
 from engine.reactors.image.content.recorded_layers import RecordedLayers
 from engine.reactors.image.content.staging import StagingArea
@@ -107,11 +107,11 @@ class ImageCommitter:
         await self._wait_until_resumed(state)
         return image_id
 
-    def _parent(self, state: ContainerState) -> ImageState:
+    def _parent(self, state: ContainerState) -> Resolved:
         parent = self._store.views.images.get(state.image_id)
         if parent is None:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {state.image_id}")
-        return self._store.views.images.as_named(parent, state.config.image)
+        return self._store.views.images.resolve_image(parent, state.config.image)
 
     def _config_of(self, state: ContainerState) -> ContainerConfig:
         if state.env is None:
@@ -137,16 +137,16 @@ class ImageCommitter:
     async def _create_image(
         self,
         state: ContainerState,
-        parent: ImageState,
+        parent: Resolved,
         config: ContainerConfig,
         request: CommitRequest,
         commit_id: str,
         hold: Hold,
         cause: Cause,
     ) -> ImageID:
-        await hold.add(parent.blobs, parent.chain)
-        assert parent.config is not None, "an image that is there has a configuration"
-        inherited = msgspec.json.decode(await self._blobs.read(parent.config.digest))
+        parent_id = parent.image.image_id
+        await hold.add((Digest(parent_id), *(layer.blob.digest for layer in parent.layers)), parent.image.chain)
+        inherited = msgspec.json.decode(await self._blobs.read(Digest(parent_id)))
         await self._rootfs.prepare(
             state.container_id,
             state.layers,
@@ -165,9 +165,7 @@ class ImageCommitter:
         parsed = parse_image_config(body)
         check_config(parsed, len(parent.layers) + (layer.diff_id != EMPTY_TAR))
         layers = await self._stack_layer(parent, layer, hold)
-        add: AddImage = add_image(
-            parsed, descriptor, layers, at=at, origin="commit", manifest=None, parent=parent.image_id
-        )
+        add = add_image(parsed, descriptor, layers, at=at, origin="commit", parent=parent_id)
         done = c.ReportCommitted(
             container_id=state.container_id,
             at=at,
@@ -180,8 +178,8 @@ class ImageCommitter:
         await self._registrar.add(add, cause=cause, names=names, also=(done,))
         return add.image_id
 
-    async def _stack_layer(self, parent: ImageState, layer: VerifiedLayer, hold: Hold) -> tuple[StoredLayer, ...]:
-        inherited = await self._recorded.of_image(parent, hold)
+    async def _stack_layer(self, parent: Resolved, layer: VerifiedLayer, hold: Hold) -> tuple[StoredLayer, ...]:
+        inherited = await self._recorded.all_verified(parent.layers, hold)
         if layer.diff_id == EMPTY_TAR:
             return inherited
         below = parent.layers[-1].chain_id if parent.layers else None

@@ -19,15 +19,16 @@ from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import ChainID, DiffID, ImageID, short
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import (
+    ImageConfig,
     ImageIndex,
-    IndexEntry,
     parse_image_config,
     parse_manifest,
     with_stated_variant,
 )
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
-from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer, StoredLayer, chunks_of
+from engine.aggregates.values.image.target import Documents, StoredManifest
+from engine.drivers.interfaces.storage import LoadedImage, StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import ImportRequest, LoadRequest
@@ -40,28 +41,9 @@ from engine.reactors.image.content.transfers import Transfer, recorded_transfer
 from engine.reactors.image.drivers import ImageDrivers
 from engine.reactors.image.progress import Emit, ignore_progress
 from engine.reactors.image.pull import add_image, check_config
-from engine.reactors.image.registrar import ImageRegistrar, SourceIndex
+from engine.reactors.image.registrar import ImageRegistrar
 
 Work = Callable[[Hold, Transfer], Awaitable[tuple[ImageID, ...]]]
-
-
-class _StagedImage(msgspec.Struct, frozen=True, kw_only=True):
-    """An image from an archive, whose blobs are all in the store.
-
-    Attributes:
-        manifest: None if the archive has none.
-        index: The index to which it belongs, if any.
-        attestations: See `Membership`.
-        other_entries: See `Membership`.
-    """
-
-    config: Descriptor
-    layers: tuple[LoadedLayer, ...]
-    names: tuple[Reference, ...]
-    manifest: Descriptor | None = None
-    index: Descriptor | None = None
-    attestations: tuple[Descriptor, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class ImageLoader:
@@ -114,15 +96,14 @@ class ImageLoader:
             layer = await self._archives.import_layer(archive, hold.add)
             now_ns = self._store.clock.now_ns()
             body = _imported_config(config, request.platform, request.message, layer.diff_id, now_ns)
-            image = _StagedImage(
-                config=descriptor_of(body, DOCKER_CONFIG),
-                layers=(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob),),
-                names=(request.reference,) if request.reference is not None else (),
-            )
-            await hold.add((image.config.digest,))
-            await self._blobs.ingest(chunks_of(body), image.config.digest)
-            add = await self._unpack_layers(image, hold, transfer, ignore_progress, origin="import")
-            await self._registrar.add(add, cause=transfer.cause, names=image.names)
+            blob = descriptor_of(body, DOCKER_CONFIG)
+            await hold.add((blob.digest,))
+            await self._blobs.ingest(chunks_of(body), blob.digest)
+            parsed = parse_image_config(body)
+            layers = await self._unpack_layers(parsed, [layer.blob], hold, transfer, ignore_progress)
+            add = add_image(parsed, blob, layers, at=self._store.clock.now_ns(), origin="import")
+            names = (request.reference,) if request.reference is not None else ()
+            await self._registrar.add(add, cause=transfer.cause, names=names)
             return (add.image_id,)
 
         return (await self._transfer("import", str(request.reference or ""), work, cause))[0]
@@ -145,90 +126,72 @@ class ImageLoader:
         hold: Hold,
         transfer: Transfer,
     ) -> tuple[ImageID, ...]:
-        staged = (  # Lazily, so that other tasks run between the names of two images.
-            _StagedImage(
-                config=image.config,
-                layers=image.layers,
-                names=_names(image.references),
-                manifest=image.manifest,
-                index=image.index,
-                attestations=image.attestations,
-                other_entries=image.other_entries,
-            )
-            for image in loaded
-        )
-        names: set[str] = set()
-        images = []
+        reported: set[str] = set()
         platforms_of_indexes: set[tuple[Descriptor, Platform]] = set()
-        for image in staged:
-            add = await self._unpack_layers(
-                image, hold, transfer, ignore_progress if request.quiet else emit, origin="load"
+        for image in loaded:
+            config = parse_image_config(await self._blobs.read(image.config.digest))
+            documents = await self._documents(image)
+            platform = with_stated_variant(config, _stated_platform(image, documents)).platform
+            blobs = [layer.blob for layer in image.layers]
+            layers = await self._unpack_layers(
+                config, blobs, hold, transfer, ignore_progress if request.quiet else emit
             )
-            _check_platform(add, request.platforms)
+            add = add_image(config, image.config, layers, at=self._store.clock.now_ns(), origin="load")
+            _check_platform(add.image_id, platform, request.platforms)
             # Of several images for one platform, an index stands for the first, as in a pull.
-            is_shadowed = (image.index, add.platform.normalized) in platforms_of_indexes
+            is_shadowed = (image.index, platform.normalized) in platforms_of_indexes
             if image.index is not None:
-                platforms_of_indexes.add((image.index, add.platform.normalized))
-            await self._add(
-                msgspec.structs.replace(image, names=()) if is_shadowed else image, add, names, emit, transfer.cause
-            )
-            images.append(add.image_id)
-        return tuple(images)
+                platforms_of_indexes.add((image.index, platform.normalized))
+            names = () if is_shadowed else _names(image.references)
+            await self._add(add, documents, names, reported, emit, transfer.cause)
+        return tuple(ImageID(image.config.digest) for image in loaded)
 
-    async def _add(self, image: _StagedImage, add: AddImage, reported: set[str], emit: Emit, cause: Cause) -> None:
+    async def _add(
+        self,
+        add: AddImage,
+        documents: Documents,
+        names: Sequence[Reference],
+        reported: set[str],
+        emit: Emit,
+        cause: Cause,
+    ) -> None:
         """Add the image, and report its names unless they are in `reported`: the images of an index share theirs."""
-        new_names = [name for name in image.names if str(name) not in reported]
+        target = documents.digests[0]
+        new_names = [name for name in names if str(name) not in reported]
         reported.update(map(str, new_names))
         for name in new_names:
-            owner = self._store.views.images.owner(str(name))
-            if owner and owner != add.image_id:
+            old = self._store.views.images.named(str(name))
+            if old is not None and old.target.digest != target and (old_id := old.image.image_id) != add.image_id:
                 notice = (
-                    f"The image {name.familiar} already exists, renaming the old one with ID {owner} to empty string"
+                    f"The image {name.familiar} already exists, renaming the old one with ID {old_id} to empty string"
                 )
                 await emit(messages.stream(notice + "\n"))
-        source_index = await self._source_index(image)
-        await self._registrar.add(add, cause=cause, names=image.names, source_index=source_index)
+        await self._registrar.add(add, cause=cause, names=names, target=target, documents=documents)
         for name in new_names:
             await emit(messages.stream(f"Loaded image: {name.familiar}\n"))
-        if not image.names:
+        if not names:
             await emit(messages.stream(f"Loaded image ID: {add.image_id}\n"))
 
-    async def _source_index(self, image: _StagedImage) -> SourceIndex | None:
-        if image.index is None or image.manifest is None:
-            return None
-        return SourceIndex(
-            index=image.index,
-            manifest=image.manifest,
-            entries=await self._entries(image.index),
-            layers=tuple(layer.blob for layer in image.layers),
-            attestations=image.attestations,
-            other_entries=image.other_entries,
-        )
-
-    async def _entries(self, index: Descriptor) -> tuple[IndexEntry, ...]:
-        parsed = parse_manifest(await self._blobs.read(index.digest), index.media_type)
-        assert isinstance(parsed, ImageIndex), "the archive's driver found images in it"
-        return parsed.entries
-
-    async def _stated_platform(self, image: _StagedImage) -> Platform | None:
-        """Return the platform for which the image's index lists it first."""
-        if image.index is None or image.manifest is None:
-            return None
-        entries = await self._entries(image.index)
-        return next((entry.platform for entry in entries if entry.descriptor.digest == image.manifest.digest), None)
+    async def _documents(self, image: LoadedImage) -> Documents:
+        """Return the image's index, if it has one, and its manifest followed by the attachments."""
+        blobs = tuple(layer.blob for layer in image.layers)
+        manifests = (StoredManifest(descriptor=image.manifest, config=image.config, layers=blobs), *image.attachments)
+        if image.index is None:
+            return Documents(manifests=manifests)
+        index = parse_manifest(await self._blobs.read(image.index.digest), image.index.media_type)
+        assert isinstance(index, ImageIndex), "the archive's driver found images in it"
+        return Documents(indexes=(index.stored_as(image.index, manifests),), manifests=manifests)
 
     async def _unpack_layers(
-        self, image: _StagedImage, hold: Hold, transfer: Transfer, emit: Emit, *, origin: str
-    ) -> AddImage:
-        """Unpack the image's layers, and return the command that adds it.
+        self, config: ImageConfig, blobs: Sequence[Descriptor], hold: Hold, transfer: Transfer, emit: Emit
+    ) -> list[StoredLayer]:
+        """Unpack the layers of an image, and return them, lowest first.
 
         Layers are leased before they are stored, so that the next load can use complete ones after a crash. Blobs are
         not leased, because the next load brings them again.
         """
-        config = parse_image_config(await self._blobs.read(image.config.digest))
-        config = with_stated_variant(config, await self._stated_platform(image))
-        check_config(config, len(image.layers))
-        specs = layer_specs([layer.blob for layer in image.layers], config.diff_ids)
+        check_config(config, len(blobs))
+        specs = layer_specs(blobs, config.diff_ids)
         chain = [layer.chain_id for layer in specs]
         await hold.add(layers=chain)
         await transfer.lease(self._holds, layers=chain)
@@ -236,9 +199,7 @@ class ImageLoader:
         async with trio.open_nursery() as nursery:
             for layer in specs:  # the layer store unpacks several at a time, and keeps their order
                 await nursery.start(self._unpack, layer, stored, emit, name=f"layer {short(layer.diff_id)}")
-        layers = [stored[chain_id] for chain_id in chain]
-        at = self._store.clock.now_ns()
-        return add_image(config, image.config, layers, at=at, origin=origin, manifest=image.manifest)
+        return [stored[chain_id] for chain_id in chain]
 
     async def _unpack(
         self, layer: LayerSpec, stored: dict[ChainID, StoredLayer], emit: Emit, *, task_status: trio.TaskStatus[None]
@@ -251,10 +212,16 @@ class ImageLoader:
             )
 
 
-def _check_platform(image: AddImage, platforms: Sequence[Platform]) -> None:
-    if platforms and not any(image.platform.normalized in fallbacks(requested) for requested in platforms):
+def _stated_platform(image: LoadedImage, documents: Documents) -> Platform | None:
+    """Return the platform for which the image's index lists it first."""
+    entries = (entry for index in documents.indexes for entry in index.entries)
+    return next((entry.platform for entry in entries if entry.digest == image.manifest.digest), None)
+
+
+def _check_platform(image_id: ImageID, platform: Platform, platforms: Sequence[Platform]) -> None:
+    if platforms and not any(platform.normalized in fallbacks(requested) for requested in platforms):
         requested = ", ".join(map(str, platforms))
-        raise Rejected(Reason.NOT_FOUND, f"image {image.image_id} is for {image.platform}, not for {requested}")
+        raise Rejected(Reason.NOT_FOUND, f"image {image_id} is for {platform}, not for {requested}")
 
 
 def _names(references: Iterable[str]) -> tuple[Reference, ...]:

@@ -192,7 +192,8 @@ class PolicyEnforcer:
     async def _check_by_id(self, policy: ImagePolicy, image: ImageState) -> None:
         """Pass if one of the image's names does, including those that it was pulled by."""
         errors = []
-        for name in (*sorted(image.references), *sorted(image.sources), *(s.repository for s in image.signatures)):
+        tags = self._store.views.images.names_of(image.image_id).tags
+        for name in (*tags, *sorted(image.sources), *(s.repository for s in image.signatures)):
             reference = parse(name)
             try:
                 await self._check(policy.rule_for(reference), reference.familiar, image.signatures)
@@ -226,10 +227,10 @@ class PolicyEnforcer:
     async def _key_ids(self, required: Signed) -> set[str]:
         return {await self._signatures.key_id(path) for path in required.key_paths}
 
-    @staticmethod
-    def _has_tag(image: ImageState, name: str) -> bool:
+    def _has_tag(self, image: ImageState, name: str) -> bool:
+        tags = self._store.views.images.names_leading_to(image.image_id).tags
         try:
-            return str(parse(name).with_default_tag()) in image.references
+            return str(parse(name).with_default_tag()) in tags
         except Rejected:
             return False
 

@@ -1,7 +1,8 @@
 """Pulls images from a registry.
 
-The steps are: intent, manifest, platform, signature, configuration, layers, one transaction. Fetched content is held
-until it belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull has found.
+The steps are: intent, manifest, platform, signature, configuration, layers, attestations, one transaction. Fetched
+content is held until it belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull
+has found.
 
 Source: moby daemon/internal/distribution/pull_v2.go.
 """
@@ -21,6 +22,7 @@ from engine.aggregates.image.image import (
     ImageStatus,
     RecordBaseImage,
     RecordSignature,
+    with_blobs,
 )
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
@@ -38,6 +40,7 @@ from engine.aggregates.values.image.manifest import (
 )
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import TAG, Reference
+from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, StoredManifest
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.storage import StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
@@ -45,6 +48,7 @@ from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.image.requests import PullRequest
 from engine.reactors.image import progress
+from engine.reactors.image.attestations import AttestationPuller
 from engine.reactors.image.content.downloads import Downloads
 from engine.reactors.image.content.holds import Hold, Holds
 from engine.reactors.image.content.layers import LayerFetch, layer_specs
@@ -54,10 +58,10 @@ from engine.reactors.image.content.transfers import Transfer, recorded_transfer
 from engine.reactors.image.drivers import ImageDrivers
 from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.image.progress import Emit
-from engine.reactors.image.registrar import ImageRegistrar, SourceIndex
+from engine.reactors.image.registrar import ImageRegistrar
 
 
-class Resolved(msgspec.Struct, frozen=True, kw_only=True):
+class RemoteDocuments(msgspec.Struct, frozen=True, kw_only=True):
     """The registry's content for a reference.
 
     Attributes:
@@ -79,23 +83,18 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         """The digests of `top` and of `remote`."""
         return self.top.descriptor.digest, self.remote.descriptor.digest
 
-    def source_index(self, image: AddImage) -> SourceIndex | None:
-        """Return the index, if there is one, for the image that was fetched from `remote`."""
-        if self.index is None:
-            return None
-        return SourceIndex(
-            index=replace(self.top.descriptor, media_type=self.index.media_type),
-            manifest=replace(self.remote.descriptor, media_type=self.manifest.media_type),
-            entries=self.index.entries,
-            layers=tuple(layer.blob for layer in image.layers),
-        )
+    def documents(self, attestations: Sequence[StoredManifest]) -> Documents:
+        """Return the records of the index and the manifests, once they are stored."""
+        manifests = (self.manifest.stored_as(self.remote.descriptor), *attestations)
+        indexes = () if self.index is None else (self.index.stored_as(self.top.descriptor, manifests),)
+        return Documents(indexes=indexes, manifests=manifests)
 
 
 class RemoteImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image of which only the manifest and the configuration were fetched. It is not in the log."""
 
     request: PullRequest
-    resolved: Resolved
+    resolved: RemoteDocuments
     chain: tuple[ChainID, ...]
 
     @property
@@ -104,7 +103,11 @@ class RemoteImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImagePuller:
-    """Pulls images, each as a transfer in the log."""
+    """Pulls images, each as a transfer in the log.
+
+    Args:
+        attestations: None if pulls leave them out, as with Docker's classic store.
+    """
 
     def __init__(
         self,
@@ -114,6 +117,7 @@ class ImagePuller:
         registrar: ImageRegistrar,
         holds: Holds,
         enforcer: PolicyEnforcer,
+        attestations: AttestationPuller | None,
         host: Platform,
     ) -> None:
         self._store = store
@@ -126,6 +130,7 @@ class ImagePuller:
         self._registrar = registrar
         self._holds = holds
         self._enforcer = enforcer
+        self._attestations = attestations
         self._host = host
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
@@ -163,7 +168,7 @@ class ImagePuller:
         await self._enforcer.verify(request.reference, resolved.digests, request.credentials, cause)
         await hold.add(blobs=(resolved.manifest.config.digest,))
         config = await self._fetch_config(request, resolved)
-        self._check(request, resolved.manifest, config)
+        self._check(request, resolved, config)
         return RemoteImage(request=request, resolved=resolved, chain=chain_ids(config.diff_ids))
 
     async def complete(self, image: RemoteImage, emit: Emit, cause: Cause) -> None:
@@ -171,24 +176,25 @@ class ImagePuller:
         await self._pull_recorded(image.request, emit, cause, image.resolved)
 
     async def _pull_recorded(
-        self, request: PullRequest, emit: Emit, cause: Cause, resolved: Resolved | None = None
+        self, request: PullRequest, emit: Emit, cause: Cause, resolved: RemoteDocuments | None = None
     ) -> tuple[ImageID, bool]:
         """Execute one pull between its intent and its outcome in the log. Return the image, and whether it is new."""
         async with recorded_transfer(self._store, "pull", str(request.reference), cause) as transfer:
             return await self._pull(request, resolved or await self._resolve(request), emit, transfer, cause)
 
     async def _pull(
-        self, request: PullRequest, resolved: Resolved, emit: Emit, transfer: Transfer, cause: Cause
+        self, request: PullRequest, resolved: RemoteDocuments, emit: Emit, transfer: Transfer, cause: Cause
     ) -> tuple[ImageID, bool]:
         reference = request.reference
         signature = await self._enforcer.verify(reference, resolved.digests, request.credentials, cause)
         repository = replace(reference, tag="", digest="")
         await emit(progress.status(f"Pulling from {reference.path}", reference.digest or reference.tag))
         async with self._holds.hold() as hold:
-            image = await self._fetch_image(request, resolved, hold, transfer, emit)
+            image, former_target = await self._fetch_image(request, resolved, hold, transfer, emit)
             image_id = image.image_id
             digest = resolved.top.descriptor.digest
-            is_new = self._is_new(image_id, reference, resolved)
+            documents = NO_DOCUMENTS if former_target else await self._store_documents(request, resolved, hold, emit)
+            is_new = self._is_new(image_id, reference)
             lease_releases = superseded(self._store, "pull", str(reference))
             also: list[Command] = [
                 ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)),
@@ -200,30 +206,25 @@ class ImagePuller:
                 platform = request.platform or self._host
                 base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)
                 also.insert(0, RecordBaseImage(image_id=image_id, base=base))
+            tags = () if reference.digest else (reference,)
             await self._registrar.add(
                 image,
                 cause=transfer.cause,
-                names=() if request.is_base or reference.digest else (reference,),
-                repository_digests=() if request.is_base else (replace(repository, digest=digest),),
+                names=() if request.is_base else (*tags, replace(repository, digest=digest)),
+                target=former_target or digest,
+                documents=documents,
                 also=also,
-                source_index=resolved.source_index(image),
             )
             if lease_releases:
                 self._holds.request_collection()  # an earlier attempt may have fetched other content
         await emit(progress.status(f"Digest: {digest}"))
         return image_id, is_new
 
-    def _is_new(self, image_id: ImageID, reference: Reference, resolved: Resolved) -> bool:
-        """Whether the name referred to something else, or to an index of which this image was missing."""
-        images = self._store.views.images
-        state = images.get(image_id)
-        owner = images.get(images.owner(str(reference)))
-        if state is None or owner is None:
-            return True
-        index = images.index_of(owner, str(reference))
-        return owner.image_id != image_id and (index != resolved.top.descriptor.digest or index not in state.indexes)
+    def _is_new(self, image_id: ImageID, reference: Reference) -> bool:
+        """Whether the name did not have this image for any platform."""
+        return str(reference) not in self._store.views.images.names_leading_to(image_id).all
 
-    async def _resolve(self, request: PullRequest) -> Resolved:
+    async def _resolve(self, request: PullRequest) -> RemoteDocuments:
         """Fetch the manifest; for an index, the one for the platform."""
         unchanged = await self._unchanged_manifest(request)
         top = remote = unchanged or await self._registry.manifest(request.reference, request.credentials)
@@ -240,7 +241,7 @@ class ImagePuller:
             parsed = parse_manifest(remote.body, remote.descriptor.media_type)
             if isinstance(parsed, ImageIndex):
                 raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
-        return Resolved(top=top, index=index, remote=remote, manifest=parsed, platform=platform)
+        return RemoteDocuments(top=top, index=index, remote=remote, manifest=parsed, platform=platform)
 
     async def _unchanged_manifest(self, request: PullRequest) -> RemoteManifest | None:
         """Return the stored manifest of a name, if the registry states a digest that an image has in its repository.
@@ -268,27 +269,34 @@ class ImagePuller:
         return RemoteManifest(descriptor=descriptor, body=body) if descriptor.digest == digest else None
 
     async def _fetch_image(
-        self, request: PullRequest, resolved: Resolved, hold: Hold, transfer: Transfer, emit: Emit
-    ) -> AddImage:
-        """Store all parts of the image."""
+        self, request: PullRequest, resolved: RemoteDocuments, hold: Hold, transfer: Transfer, emit: Emit
+    ) -> tuple[AddImage, Digest | None]:
+        """Store the configuration and the layers.
+
+        Returns:
+            The command that adds the image. If the image was pushed from here or imported from Docker, it has its
+            digest without the blobs that the manifest names. They are not fetched then, and the second value is the
+            target to which that digest refers here.
+        """
         manifest = resolved.manifest
-        body = replace(resolved.remote.descriptor, media_type=manifest.media_type)
-        top = resolved.top.descriptor.digest
-        await hold.add(blobs=(top, body.digest, manifest.config.digest, *(blob.digest for blob in manifest.layers)))
+        await hold.add(blobs=(*resolved.digests, manifest.config.digest, *(blob.digest for blob in manifest.layers)))
         exists = self._store.views.images.get(ImageID(manifest.config.digest)) is not None
         if not exists:
             await transfer.lease(self._holds, blobs=hold.blobs)
         config = await self._fetch_config(request, resolved)
-        self._check(request, manifest, config)
+        self._check(request, resolved, config)
         specs = layer_specs(manifest.layers, config.diff_ids)
         await hold.add(layers=(layer.chain_id for layer in specs))
         existing = await self._find_complete(ImageID(manifest.config.digest), hold)
-        if existing is not None:
-            existing = existing.with_manifest(body.digest)
-        stored_manifest: Descriptor | None = body
-        # A manifest can be saved or pushed only with the blobs that it names. An image that was pushed from here, or
-        # imported from Docker, has its digest without those blobs, and is up to date all the same.
-        if existing is None or not (existing.has_manifest(body.digest) or _is_known_alone(existing, resolved)):
+        top = resolved.top.descriptor.digest
+        former_target = None
+        if existing is not None and self._store.views.images.manifest(resolved.remote.descriptor.digest):
+            recorded = with_blobs(existing.layers, manifest.layers)
+            layers = await self._recorded.all_verified(recorded, hold, may_replace=False)
+        elif existing is not None and resolved.index is None and existing.had_digest(top):
+            layers = await self._recorded.all_verified(existing.layers, hold, may_replace=False)
+            former_target = self._store.views.images.resolve_image(existing, top).target.digest
+        else:
             await transfer.lease(self._holds, hold.blobs, hold.layers)
             fetch = LayerFetch(
                 self._downloads,
@@ -302,38 +310,40 @@ class ImagePuller:
             layers = await fetch.run(specs)
             for stated, layer in zip(manifest.layers, layers, strict=True):
                 _check_size(stated, layer.content.blob.size)
-        else:
-            layers = await self._recorded.of_image(existing, hold, may_replace=False)
-            stored_manifest = existing.manifest
         if not request.stays_packed:  # A build may have left some of the layers packed.
             await self._rootfs.unpack_lowers([layer.chain_id for layer in layers])
-        for document in (resolved.remote, resolved.top) if stored_manifest == body or resolved.index else ():
+        return add_image(config, manifest.config, layers, at=self._store.clock.now_ns(), origin="pull"), former_target
+
+    async def _store_documents(
+        self, request: PullRequest, resolved: RemoteDocuments, hold: Hold, emit: Emit
+    ) -> Documents:
+        """Store the manifest, its index and its attestations. A build fetches no attestations of its base images."""
+        for document in (resolved.remote, resolved.top):
             if not await self._blobs.has(document.descriptor.digest):
                 await self._blobs.ingest(chunks_of(document.body), document.descriptor.digest)
-        at = self._store.clock.now_ns()
-        return add_image(config, manifest.config, layers, at=at, origin="pull", manifest=stored_manifest)
+        if resolved.index is None or self._attestations is None or request.is_base:
+            return resolved.documents(())
+        entries = [entry for entry in resolved.index.entries if entry.subject == resolved.remote.descriptor.digest]
+        return resolved.documents(await self._attestations.pull(request, entries, hold, emit))
 
-    async def _fetch_config(self, request: PullRequest, resolved: Resolved) -> ImageConfig:
+    async def _fetch_config(self, request: PullRequest, resolved: RemoteDocuments) -> ImageConfig:
         manifest = resolved.manifest
         if not await self._blobs.has(manifest.config.digest):
             await self._downloads.fetch(request.reference, manifest.config, request.credentials, is_layer=False)
         body = await self._blobs.read(manifest.config.digest)
         _check_size(manifest.config, len(body))
-        return with_stated_variant(parse_image_config(body), resolved.platform)
+        return parse_image_config(body)
 
-    def _check(self, request: PullRequest, manifest: Manifest, config: ImageConfig) -> None:
-        check_config(config, len(manifest.layers))
-        check_layer_types(manifest)
+    def _check(self, request: PullRequest, resolved: RemoteDocuments, config: ImageConfig) -> None:
+        check_config(config, len(resolved.manifest.layers))
+        check_layer_types(resolved.manifest)
         requested = request.platform
-        if (
-            requested is not None
-            and not request.is_preferred
-            and config.platform.normalized not in fallbacks(requested)
-        ):
+        platform = with_stated_variant(config, resolved.platform).platform
+        if requested is not None and not request.is_preferred and platform.normalized not in fallbacks(requested):
             raise Rejected(
                 Reason.NOT_FOUND,
                 f"image with reference {request.reference.familiar} was found but its platform "
-                f"({config.platform}) does not match the specified platform ({requested})",
+                f"({platform}) does not match the specified platform ({requested})",
             )
 
     async def _find_complete(self, image_id: ImageID, hold: Hold) -> ImageState | None:
@@ -351,11 +361,6 @@ class ImagePuller:
             if await self._layers.lookup(chain_id) is None:
                 return None
         return state
-
-
-def _is_known_alone(image: ImageState, resolved: Resolved) -> bool:
-    """Return whether a name refers to a single manifest, whose digest the image has had before."""
-    return resolved.index is None and image.had_digest(resolved.top.descriptor.digest)
 
 
 def _check_size(descriptor: Descriptor, size: int) -> None:
@@ -382,7 +387,6 @@ def add_image(
     *,
     at: int,
     origin: str,
-    manifest: Descriptor | None,
     parent: ImageID = ImageID(""),  # noqa: B008 - a constant of a NewType
 ) -> AddImage:
     """Return the command for an image whose parts are all in the store."""
@@ -393,7 +397,6 @@ def add_image(
         created_at=config.created_at,
         layers=tuple(map(record_of, layers)),
         config=descriptor,
-        manifest=manifest,
         labels=dict(config.config.labels or {}),
         parent=parent,
         origin=origin,

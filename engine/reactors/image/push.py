@@ -17,17 +17,17 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageState, RecordRepositoryDigest
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.ids import ImageID
-from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
-from engine.aggregates.values.image.manifest import descriptor, render_for_registry
+from engine.aggregates.values.image.descriptor import DOCKER_MANIFEST, Descriptor, descriptor_of
+from engine.aggregates.values.image.manifest import descriptor, render_for_registry, render_manifest
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
-from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
+from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import PushRequest
+from engine.projections.images import Resolved
 from engine.reactors.image import progress
 from engine.reactors.image.content.compression import Compression
 from engine.reactors.image.content.holds import Hold
@@ -36,7 +36,8 @@ from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import recorded_transfer
 from engine.reactors.image.content.uploads import LayerPush, Uploads
 from engine.reactors.image.progress import Emit
-from engine.reactors.image.push_targets import Target, TargetResolver
+from engine.reactors.image.registrar import ImageRegistrar
+from engine.reactors.image.selection import Selection, Selector
 
 
 class _Upload(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,7 +56,8 @@ class ImagePusher:
         self,
         store: StateStore,
         uploads: Uploads,
-        targets: TargetResolver,
+        selector: Selector,
+        registrar: ImageRegistrar,
         compression: Compression,
         staging: StagingArea,
         recorded: RecordedLayers,
@@ -63,12 +65,13 @@ class ImagePusher:
         self._store = store
         self._uploads = uploads
         self._blobs = uploads.blobs
-        self._targets = targets
+        self._selector = selector
+        self._registrar = registrar
         self._compression = compression
         self._staging = staging
         self._recorded = recorded
 
-    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
+    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Selection | None = None) -> None:
         """Push a tag, or without one every tag of the repository.
 
         If the push is cancelled, the registry keeps the content that it has received, without a name.
@@ -96,8 +99,8 @@ class ImagePusher:
                 )
                 pushed = []
                 for tag in (reference,) if built else self._tags(reference):
-                    target = built or await self._targets.resolve(tag, request.platform, hold)
-                    pushed.append(await self._push_target(tag, target, upload, emit))
+                    selection = built or await self._selector.for_push(tag, request.platform, hold)
+                    pushed.append(await self._push_selection(tag, selection, upload, emit))
             with trio.CancelScope(shield=True):
                 done = ReportTransferDone(transfer_id=transfer.transfer_id, images=tuple(dict.fromkeys(pushed)))
                 await self._store.log.execute(done, cause=transfer.cause)
@@ -118,60 +121,63 @@ class ImagePusher:
             raise Rejected(Reason.NOT_FOUND, f"no tags to push for {reference.familiar_name}")
         return tags
 
-    async def _push_target(self, reference: Reference, target: Target, upload: _Upload, emit: Emit) -> ImageID:
-        top = target.index
-        for state, manifest in target.images:
-            destination = reference if top is None else replace(reference, tag="")
-            layers = await self._recorded.of_image(state, upload.hold, may_replace=top is None)
-            true_manifest = manifest if has_same_blobs(state, layers) else None
-            sent = await self._push_image(destination, state, layers, true_manifest, upload)
-        for attestation, *blobs in target.attestations:
-            for blob in blobs:
-                await upload.layers.send(blob)
-            body = await self._blobs.read(attestation.digest)
-            await self._uploads.registry.push_manifest(destination, attestation, body, upload.credentials)
+    async def _push_selection(self, reference: Reference, selection: Selection, upload: _Upload, emit: Emit) -> ImageID:
+        top = selection.index
         if top is None:
-            top = sent
+            top = await self._push_image(reference, selection.images[0], upload, is_in_index=False)
         else:
-            body = await self._blobs.read(top.digest)
-            await self._uploads.registry.push_manifest(reference, top, body, upload.credentials)
-        await self._record(target.digest_owner, replace(reference, tag="", digest=top.digest), upload.cause)
-        if target.instead_of is not None:
-            index, chosen = map(descriptor, (target.instead_of, top))
+            repository = replace(reference, tag="")
+            for image in selection.images:
+                await self._push_image(repository, image, upload, is_in_index=True)
+            for attachment in selection.attachments:
+                for blob in (attachment.config, *attachment.layers):
+                    await upload.layers.send(blob)
+                await self._push_document(repository, attachment.descriptor, upload)
+            await self._push_document(reference, top, upload)
+        with trio.CancelScope(shield=True), suppress(Rejected):  # The image may have been removed in the meantime.
+            pushed = replace(reference, tag="", digest=top.digest)
+            await self._registrar.add_pushed_digest(pushed, selection.target, upload.cause)
+        if selection.instead_of is not None:
+            index, chosen = map(descriptor, (selection.instead_of, top))
             note = {"manifestPushedInsteadOfIndex": True, "originalIndex": index, "selectedManifest": chosen}
             await emit(progress.aux(note))
         await emit(progress.status(f"{reference.tag}: digest: {top.digest} size: {top.size}"))
         await emit(progress.aux({"Tag": reference.tag, "Digest": top.digest, "Size": top.size}))
-        return target.images[0][0].image_id
+        return selection.images[0].image.image_id
 
     async def _push_image(
-        self,
-        reference: Reference,
-        state: ImageState,
-        layers: Sequence[StoredLayer],
-        manifest: Descriptor | None,
-        upload: _Upload,
+        self, reference: Reference, resolved: Resolved, upload: _Upload, *, is_in_index: bool
     ) -> Descriptor:
         """Push one image with its content, with the tag if there is one. Return its manifest in the registry."""
-        assert state.config is not None, "an image that is there has a configuration"
+        image = resolved.image
+        assert image.config is not None, "an image that is there has a configuration"
+        layers = await self._recorded.all_verified(resolved.layers, upload.hold, may_replace=not is_in_index)
+        is_true = has_same_blobs(resolved.layers, layers)
+        manifest = resolved.manifest if is_in_index or (is_true and await self._was_received(resolved)) else None
 
         async def choose(layer: VerifiedLayer) -> VerifiedLayer:
             if manifest is not None:
                 return layer
-            return await self._compression.blob_to_push(layer, state.image_id, upload.hold, upload.cause)
+            return await self._compression.blob_to_push(layer, image.image_id, upload.hold, upload.cause)
 
         pushed_layers = await upload.layers.run([layer.content for layer in layers], choose)
-        await upload.layers.send(state.config)
+        await upload.layers.send(image.config)
         if manifest is not None:
-            body = await self._blobs.read(manifest.digest)
-        else:
-            media_type, body = render_for_registry(state.config, pushed_layers)
-            manifest = descriptor_of(body, media_type)
-        await self._uploads.registry.push_manifest(reference, manifest, body, upload.credentials)
-        return manifest
+            await self._push_document(reference, manifest.descriptor, upload)
+            return manifest.descriptor
+        media_type, body = render_for_registry(image.config, pushed_layers)
+        rendered = descriptor_of(body, media_type)
+        await self._uploads.registry.push_manifest(reference, rendered, body, upload.credentials)
+        return rendered
 
-    async def _record(self, image_id: ImageID, reference: Reference, cause: Cause) -> None:
-        record = RecordRepositoryDigest(image_id=image_id, reference=str(reference))
-        # If the image was removed in the meantime, there is nothing to record.
-        with trio.CancelScope(shield=True), suppress(Rejected):
-            await self._store.log.execute(record, cause=cause)
+    async def _push_document(self, reference: Reference, document: Descriptor, upload: _Upload) -> None:
+        body = await self._blobs.read(document.digest)
+        await self._uploads.registry.push_manifest(reference, document, body, upload.credentials)
+
+    async def _was_received(self, resolved: Resolved) -> bool:
+        """Return whether an image has a manifest, and it is not one that the engine wrote for a loaded archive."""
+        manifest = resolved.manifest
+        if manifest is None or not await self._blobs.has(manifest.descriptor.digest):
+            return False
+        written = descriptor_of(render_manifest(manifest.config, manifest.layers), DOCKER_MANIFEST)
+        return written.digest != manifest.descriptor.digest

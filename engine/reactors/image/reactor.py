@@ -13,7 +13,6 @@ import trio
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageState
 from engine.aggregates.image.transfer import ReportTransferFailed
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.commit import CommitRequest
@@ -22,7 +21,8 @@ from engine.config.daemon import DaemonConfig
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
-from engine.reactors.image.attestations import read_statements
+from engine.projections.images import Resolved
+from engine.reactors.image.attestations import AttestationPuller, read_statements
 from engine.reactors.image.commit import ImageCommitter
 from engine.reactors.image.content.compression import Compression
 from engine.reactors.image.content.discards import Discarder
@@ -39,11 +39,11 @@ from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.image.progress import Emit
 from engine.reactors.image.pull import ImagePuller, RemoteImage
 from engine.reactors.image.push import ImagePusher
-from engine.reactors.image.push_targets import Target, TargetResolver
 from engine.reactors.image.registrar import ImageRegistrar
 from engine.reactors.image.registry_queries import RegistryQueries
 from engine.reactors.image.removal import ContentCollector, ImageRemover
 from engine.reactors.image.save import ImageSaver
+from engine.reactors.image.selection import Selection, Selector
 from engine.reactors.image.url_imports import fetched
 from engine.reactors.placements import Placements
 
@@ -86,17 +86,27 @@ class ImageReactor:
             drivers.registry, blobs, views=store.views.images, parallel=config.max_concurrent_uploads
         )
         discarder = Discarder(store, blobs, layers)
-        targets = TargetResolver(store.views.images, blobs, self.configs, self.host_platform)
+        selector = Selector(store.views.images, self.configs, host_platform, is_classic=config.classic_store)
+        attestations = AttestationPuller(store.views.images, drivers.registry, blobs, self.downloads)
         self.staging = StagingArea(store, blobs, layers, self.holds, discarder)
         self._puller = ImagePuller(
-            store, drivers, self.downloads, self.registrar, self.holds, self.enforcer, host_platform
+            store,
+            drivers,
+            self.downloads,
+            self.registrar,
+            self.holds,
+            self.enforcer,
+            None if config.classic_store else attestations,
+            host_platform,
         )
         self.recorded_layers = RecordedLayers(store.views.images, layers)
         self.compression = Compression(store, blobs, layers, drivers.archives)
-        self._pusher = ImagePusher(store, self._uploads, targets, self.compression, self.staging, self.recorded_layers)
+        self._pusher = ImagePusher(
+            store, self._uploads, selector, self.registrar, self.compression, self.staging, self.recorded_layers
+        )
         self._loader = ImageLoader(store, drivers, self.registrar, self.holds, self.staging)
         self._committer = ImageCommitter(store, drivers, self.registrar, self.staging)
-        self._saver = ImageSaver(store, drivers.archives, self.holds, self.recorded_layers, self.configs)
+        self._saver = ImageSaver(store, drivers.archives, self.holds, self.recorded_layers, selector)
         self._remover = ImageRemover(store, blobs, layers, self.holds)
         self._collector = ContentCollector(store, layers, self.holds, discarder)
 
@@ -158,10 +168,12 @@ class ImageReactor:
             yield
 
     async def statements(
-        self, image: ImageState, index: Digest, predicate_types: Collection[str], *, with_bodies: bool
+        self, image: Resolved, predicate_types: Collection[str], *, with_bodies: bool
     ) -> list[dict[str, object]]:
         """See `read_statements`."""
-        return await read_statements(self._drivers.blobs, image, index, predicate_types, with_bodies=with_bodies)
+        return await read_statements(
+            self._drivers.blobs, self._store.views.images, image, predicate_types, with_bodies=with_bodies
+        )
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
         async with self._collecting_on_failure():
@@ -175,7 +187,7 @@ class ImageReactor:
         async with self._collecting_on_failure():
             await self._puller.complete(image, emit, cause)
 
-    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
+    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Selection | None = None) -> None:
         await self._pusher.push(request, emit, cause, built)
 
     async def load(

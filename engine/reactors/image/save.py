@@ -1,18 +1,13 @@
-"""Writes images to an archive (`docker save`), and protects them from removal in the meantime.
-
-If a name refers to an index and all or several of its images are present, the index is saved, else the single image.
-"""
+"""Writes images to an archive (`docker save`), and protects them from removal in the meantime."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
-from itertools import chain
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageState, ImageStatus, Membership, NoteImage
-from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.image.image import NoteImage
+from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
@@ -20,96 +15,22 @@ from engine.drivers.interfaces.storage import ImageArchives, SavedImage, SavedIn
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import Reason, Rejected
-from engine.projections.images import NO_DIGEST
+from engine.projections.images import Resolved
 from engine.reactors.image.content.holds import Hold, Holds
 from engine.reactors.image.content.recorded_layers import RecordedLayers, has_same_blobs
-from engine.reactors.image.image_configs import ImageConfigs
+from engine.reactors.image.selection import Selection, Selector
 
-
-@dataclass
-class _SelectedImage:
-    """An image with one of its manifests.
-
-    Attributes:
-        is_requested: False if it is included only as a part of an index.
-        is_in_index: An index in the archive names its manifest, so its blobs cannot be replaced.
-    """
-
-    state: ImageState
-    names: list[str] = field(default_factory=list)
-    is_requested: bool = False
-    is_in_index: bool = False
-
-
-class _Selection:
-    """The images for an archive, with the names by which they were requested."""
-
-    def __init__(self) -> None:
-        self._images: dict[tuple[ImageID, Digest | None], _SelectedImage] = {}
-        self._indexes: dict[Digest, tuple[Descriptor, list[str]]] = {}
-
-    @property
-    def states(self) -> list[ImageState]:
-        """An image is listed once for each of its manifests in the archive."""
-        return [image.state for image in self._images.values()]
-
-    def add(self, state: ImageState, reference: str) -> None:
-        image = self._include(state)
-        image.is_requested = True
-        if reference and reference not in image.names:
-            image.names.append(reference)
-
-    def add_index(self, index: Descriptor, reference: str, parts: Sequence[ImageState]) -> None:
-        for part in parts:
-            self._include(part).is_in_index = True
-        _, names = self._indexes.setdefault(index.digest, (index, []))
-        if reference and reference not in names:
-            names.append(reference)
-
-    def _include(self, state: ImageState) -> _SelectedImage:
-        manifest = state.manifest.digest if state.manifest else None
-        return self._images.setdefault((state.image_id, manifest), _SelectedImage(state))
-
-    async def images(self, recorded: RecordedLayers, hold: Hold) -> list[SavedImage]:
-        """Return the images with verified layers. Raises DriverError."""
-        images = []
-        for selected in self._images.values():
-            state = selected.state
-            assert state.config is not None, "an image that is there has a configuration"
-            layers = await recorded.of_image(state, hold, may_replace=not selected.is_in_index)
-            image = SavedImage(
-                config=state.config,
-                manifest=state.manifest if has_same_blobs(state, layers) else None,
-                layers=tuple(layer.content for layer in layers),
-                references=tuple(selected.names),
-                part=not selected.is_requested,
-            )
-            images.append(image)
-        return images
-
-    def indexes(self, *, has_all_platforms: bool) -> tuple[SavedIndex, ...]:
-        def attached(member: Membership) -> Iterable[Descriptor]:
-            return chain(*member.attachments) if has_all_platforms else member.attestations
-
-        members = [member for state in self.states for member in state.indexes.values()]
-        return tuple(
-            SavedIndex(
-                index=index,
-                references=tuple(names),
-                manifests=tuple(member.manifest.digest for member in members if member.index == index),
-                blobs=tuple(blob for member in members if member.index == index for blob in attached(member)),
-            )
-            for index, names in self._indexes.values()
-        )
+Requested = Sequence[tuple[str, Selection]]
+"""The selections of an archive, each with its tag, or "" if it was requested by an id or a digest."""
 
 
 class ImageSaver:
     """Selects images by name, and streams their archive."""
 
     def __init__(
-        self, store: StateStore, archives: ImageArchives, holds: Holds, recorded: RecordedLayers, configs: ImageConfigs
+        self, store: StateStore, archives: ImageArchives, holds: Holds, recorded: RecordedLayers, selector: Selector
     ) -> None:
-        self._configs = configs
+        self._selector = selector
         self._recorded = recorded
         self._store = store
         self._archives = archives
@@ -121,7 +42,7 @@ class ImageSaver:
         """Yield the archive in chunks, and record an event for each image at the end.
 
         Args:
-            names: References or ids.
+            names: References or ids. A name without a tag selects all its tags.
             cause: The cause to record with the events.
             platforms: Save only these images of an index; empty for all.
 
@@ -129,86 +50,71 @@ class ImageSaver:
             Rejected: An image is not found, or lacks the content that its index names; raised before the first chunk.
             DriverError: A blob is not the layer that its image says; also before the first chunk.
         """
-        selection = _Selection()
-        for name in self._checked(names):
-            await self._select(name, platforms, selection)
+        if not names:
+            raise Rejected(Reason.INVALID, "no images were named")
         async with self._holds.hold() as hold:
-            for state in selection.states:
-                await hold.add(state.blobs, state.chain)
-            indexes = selection.indexes(has_all_platforms=not platforms)
-            async for chunk in self._archives.save(await selection.images(self._recorded, hold), indexes):
+            requested = [
+                (tag, await self._selector.for_save(tag or name, platforms, hold))
+                for name in names
+                for tag in self._matching_tags(name) or [""]
+            ]
+            async for chunk in self._archives.save(await self._images(requested, hold), _indexes(requested)):
                 yield chunk
-            image_ids = dict.fromkeys(state.image_id for state in selection.states)
+            image_ids = dict.fromkeys(image.image.image_id for _, selection in requested for image in selection.images)
             notes = [NoteImage(image_id=image_id, action="save") for image_id in image_ids]
             # The archive is complete, so an image that was removed in the meantime, or a full disk, must not cause an
             # error.
             record = partial(self._store.log.execute, *notes, cause=cause)
             await log_failure(record, "cannot record that images were saved")
 
-    @staticmethod
-    def _checked(names: Sequence[str]) -> Sequence[str]:
-        if not names:
-            raise Rejected(Reason.INVALID, "no images were named")
-        return names
+    async def _images(self, requested: Requested, hold: Hold) -> list[SavedImage]:
+        """Return each image once for each of its manifests, with verified layers. Raises DriverError."""
+        images = {image.digest: image for _, selection in requested for image in selection.images}
+        in_indexes = {image.digest for _, selection in requested if selection.index for image in selection.images}
+        tags: dict[Digest, list[str]] = {}
+        for tag, selection in requested:
+            tags.setdefault(selection.images[0].digest, []).append(tag)
+        return [await self._image(image, tags, hold, is_in_index=key in in_indexes) for key, image in images.items()]
 
-    async def _select(self, name: str, platforms: Sequence[Platform], selection: _Selection) -> None:
-        """Add the images of a name to the selection. A name without a tag selects all its tags."""
-        tagged = self._matching_tags(name)
-        for state, tag in tagged:
-            await self._select_one(state, tag, tag, platforms, selection)
-        if not tagged:
-            await self._select_one(self._store.views.images.find(name), name, "", platforms, selection)
+    async def _image(
+        self, image: Resolved, tags: Mapping[Digest, Sequence[str]], hold: Hold, *, is_in_index: bool
+    ) -> SavedImage:
+        assert image.image.config is not None, "an image that is there has a configuration"
+        layers = await self._recorded.all_verified(image.layers, hold, may_replace=not is_in_index)
+        return SavedImage(
+            config=image.image.config,
+            manifest=image.manifest.descriptor if image.manifest and has_same_blobs(image.layers, layers) else None,
+            layers=tuple(layer.content for layer in layers),
+            references=_distinct(tags.get(image.digest, ())),
+            part=image.digest not in tags,
+        )
 
-    async def _select_one(
-        self, state: ImageState, reference: str, tag: str, platforms: Sequence[Platform], selection: _Selection
-    ) -> None:
-        """Add the image or the index of a tag, a digest or an id. `tag` is its name in the archive, if any."""
-        images = self._store.views.images
-        # The id of a configuration means that image alone.
-        is_image_id = not tag and state.image_id.removeprefix("sha256:").startswith(reference.removeprefix("sha256:"))
-        index = NO_DIGEST if is_image_id else images.index_of(state, reference)
-        parts = [part for part in images.of_index(index) if part.status is ImageStatus.READY]
-        chosen = {image.image_id: image for image in (images.for_platform(reference, each) for each in platforms)}
-        if chosen:
-            parts = [part for part in parts if part.image_id in chosen]
-            state = state if state.image_id in chosen else next(iter(chosen.values()))
-        keeps_index = bool(index) and not platforms and await self._keeps_index(state.indexes[index])
-        if index and (keeps_index or len(parts) > 1 or state.indexes[index].attestations):
-            selection.add(state.as_in(index), tag)
-            selection.add_index(state.indexes[index].index, tag, await self._as_in(index, parts, reference))
-        else:
-            for image in chosen.values() or (state,):
-                selection.add(image.as_in(index) if index else image, tag)
-
-    async def _keeps_index(self, member: Membership) -> bool:
-        """Return whether an index is saved even with one image: it lists no other, or has further content here."""
-        if member.is_single_manifest or not member.layers:
-            return False
-        entries = await self._configs.entries(member.index.digest)
-        return bool(member.other_entries) or all(entry["digest"] == member.manifest.digest for entry in entries)
-
-    async def _as_in(self, index: Digest, parts: Sequence[ImageState], reference: str) -> list[ImageState]:
-        """Return images with the manifests that an index names. With others, the archive could not be loaded."""
-        manifests = [Digest(entry["digest"]) for entry in await self._configs.entries(index)]
-        states = [part.as_in(index) for part in parts]
-        for state in states:
-            if not any(map(state.has_manifest, manifests)):
-                name = parse(reference).familiar
-                raise Rejected(
-                    Reason.CONFLICT,
-                    f"cannot save {name}: its image for {state.platform} is stored with other blobs than its index "
-                    f"names; pull it again with `docker pull --platform {state.platform} {name}`",
-                )
-        return states
-
-    def _matching_tags(self, name: str) -> list[tuple[ImageState, str]]:
+    def _matching_tags(self, name: str) -> list[str]:
         try:
             requested = parse(name)
         except Rejected:
             return []
         if requested.digest or requested.looks_like_id:
             return []
-        images = self._store.views.images
-        names = images.names_in(requested.repository)
-        tags = sorted(str(name) for name in names if not name.digest and requested.tag in ("", name.tag))
-        return [(images.find(tag), tag) for tag in tags]
+        names = self._store.views.images.names_in(requested.repository)
+        return sorted(str(name) for name in names if not name.digest and requested.tag in ("", name.tag))
+
+
+def _indexes(requested: Requested) -> list[SavedIndex]:
+    by_index: dict[Descriptor, list[tuple[str, Selection]]] = {}
+    for tag, selection in requested:
+        if selection.index is not None:
+            by_index.setdefault(selection.index, []).append((tag, selection))
+    return [
+        SavedIndex(
+            index=index,
+            references=_distinct([tag for tag, _ in requests]),
+            manifests=tuple(image.digest for _, selection in requests for image in selection.images),
+            blobs=tuple(blob for _, selection in requests for other in selection.attachments for blob in other.blobs),
+        )
+        for index, requests in by_index.items()
+    ]
+
+
+def _distinct(tags: Sequence[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(filter(None, tags)))

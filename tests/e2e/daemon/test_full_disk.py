@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.daemon.test_upgrade import ROOT_WITH_NAMES_IN_IMAGES, tags, unpack
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.images import image_of, layer_of
@@ -193,6 +194,19 @@ def test_an_engine_that_was_stopped_starts_on_a_full_disk_or_says_why_not(small:
     engine.process = None
     assert "Traceback" not in str(refusal.value)
     assert engine.replay("verify").returncode == 0
+
+
+def test_old_names_of_images_are_served_and_removed_on_a_full_disk(small: tuple[Engine, Disk]) -> None:
+    engine, disk = small
+    engine.stop()
+    subprocess.run(["find", engine.data_root, "-mindepth", "1", "-not", "-name", "reserve", "-delete"], check=True)
+    unpack(ROOT_WITH_NAMES_IN_IMAGES, engine)
+    disk.fill(spare_bytes=20_000)
+    engine.start()
+    assert tags(engine) == ["greeter:latest", "hello:1"]
+    assert "image_name." not in engine.replay("log", "--json").stdout
+    engine.cli("rmi", "greeter")
+    assert tags(engine) == ["hello:1"]
 
 
 def test_a_start_says_so_if_the_disk_fills_while_an_index_is_created(small: tuple[Engine, Disk]) -> None:

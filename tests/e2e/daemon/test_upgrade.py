@@ -5,17 +5,30 @@ roots/__main__.py says what such a root contains.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import sqlite3
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Engine
 
 pytestmark = [pytest.mark.root, pytest.mark.real_processes]
 ROOTS = sorted((Path(__file__).parent / "roots").glob("*.tar.xz"))
+ROOT_WITH_NAMES_IN_IMAGES = Path(__file__).parent / "roots/0.5.0.tar.xz"
+"""The last release that recorded the names of an image in its stream."""
+
+
+def unpack(root: Path, engine: Engine) -> None:
+    subprocess.run(["tar", "--numeric-owner", "-xJf", root, "-C", engine.data_root], check=True)
+
+
+def tags(engine: Engine) -> list[str]:
+    return sorted(engine.out("images", "--format", "{{.Repository}}:{{.Tag}}").splitlines())
 
 
 @pytest.fixture(scope="module", params=ROOTS, ids=lambda root: root.name.removesuffix(".tar.xz"))
@@ -23,7 +36,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     engine = Engine()
     try:
         engine.data_root.mkdir(parents=True)
-        subprocess.run(["tar", "--numeric-owner", "-xJf", request.param, "-C", engine.data_root], check=True)
+        unpack(request.param, engine)
         engine.add_uplink()
         engine.start()
         yield engine
@@ -41,8 +54,7 @@ def test_all_objects_survive_an_upgrade(engine: Engine) -> None:
         ["waiting", "hello:1", "Created"],
         ["greeter", "hello:1", "Exited"],
     ]
-    images = engine.out("images", "--format", "{{.Repository}}:{{.Tag}}").splitlines()
-    assert sorted(images) == ["greeter:latest", "hello:1"]
+    assert tags(engine) == ["greeter:latest", "hello:1"]
     assert engine.json("/networks/site")["IPAM"]["Config"][0]["Subnet"] == "10.77.0.0/24"
     assert engine.out("volume", "ls", "-q") == "data"
 
@@ -72,3 +84,31 @@ def test_an_existing_swarm_runs_tasks_after_an_upgrade(engine: Engine) -> None:
     assert "a setting" in engine.out("config", "inspect", "--pretty", "settings")
     engine.cli("service", "scale", "--detach", "greeters=1")
     engine.wait_for(lambda: "non-zero exit (3)" in engine.out("service", "ps", "--no-trunc", "greeters"))
+
+
+@pytest.mark.slow
+def test_old_names_of_images_can_be_moved_removed_and_restored(engine: Engine) -> None:
+    greeter, hello = (engine.json(f"/images/{name}/json")["Id"] for name in ("greeter", "hello:1"))
+    install_cli_plugins(engine)
+    engine.cli("rmi", "greeter")
+    engine.cli("undo")
+    engine.cli("tag", "greeter", "hello:1")
+    engine.cli("rmi", "hello:1")
+    engine.restart()
+    assert [tag for tag in tags(engine) if tag != "<none>:<none>"] == ["greeter:latest"]
+    assert engine.json("/images/greeter/json")["Id"] == greeter
+    engine.cli("tag", hello, "hello:1")
+    assert "image hello:1 exists" in engine.replay("why", "hello:1").stdout
+
+
+@pytest.mark.slow
+def test_old_names_of_images_are_served_from_a_log_that_is_read_only() -> None:
+    with contextlib.closing(Engine()) as engine:
+        engine.data_root.mkdir(parents=True)
+        unpack(ROOT_WITH_NAMES_IN_IMAGES, engine)
+        (engine.data_root / "views.db").unlink(missing_ok=True)
+        with contextlib.closing(sqlite3.connect(engine.data_root / "events.db")) as database, database:
+            database.execute("UPDATE stored_events SET state=x'00' WHERE rowid=(SELECT max(rowid) FROM stored_events)")
+        engine.start()
+        assert engine.request("POST", "/images/greeter/tag?repo=other")[0] == 503
+        assert tags(engine) == ["greeter:latest", "hello:1"]

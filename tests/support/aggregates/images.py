@@ -5,7 +5,7 @@ from __future__ import annotations
 from engine.aggregates.image.image import (
     AddImage,
     ImageLayer,
-    RecordRepositoryDigest,
+    RecordSource,
     RemoveImage,
     ReportImageRemoved,
     RequireImage,
@@ -29,13 +29,12 @@ ADD = AddImage(
     created_at=0,
     layers=(ImageLayer(diff_id="sha256:" + "d1" * 32, chain_id=CHAIN, blob=BLOB, size=4096),),
     config=CONFIG,
-    manifest=MANIFEST,
     labels={"a": "b"},
     origin="pull",
 )
-NAME = TagImage(image_id=ID, at=2, reference=TAG)
+NAME = TagImage(image_id=ID, at=2, reference=TAG, target=MANIFEST.digest)
 UNNAME = UntagImage(image_id=ID, reference=TAG)
-RECORD = RecordRepositoryDigest(image_id=ID, reference=DIGEST)
+RECORD = RecordSource(image_id=ID, reference=DIGEST)
 REQUIRE = RequireImage(image_id=ID)
 REMOVE = RemoveImage(image_id=ID, at=3)
 REMOVED = ReportImageRemoved(image_id=ID, layers=(CHAIN,))

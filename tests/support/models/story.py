@@ -18,9 +18,12 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import image_alone
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PortRequest, PublishedPort
 from engine.aggregates.values.network.subnet import Pool
 from engine.eventlog.write.application import Application, Committed
+from engine.planning.image.names import change_names
+from engine.projections.images import Images
 from tests.support.models.counter import SteppingClock
 
 WEB, JOB, LONE = "4f5e" + "a" * 60, "77" + "b" * 62, "4f99" + "c" * 60
@@ -98,11 +101,10 @@ async def _image_and_networks(teller: Teller) -> None:
             created_at=now - 86400 * SECOND,
             layers=(layer,),
             config=config,
-            manifest=None,
             labels={},
             origin="pull",
         ),
-        image.TagImage(image_id=IMAGE, at=now, reference="docker.io/library/busybox:latest"),
+        *change_names(Images(), {"docker.io/library/busybox:latest": image_alone(IMAGE)}, now),
         transfer.ReportTransferDone(transfer_id="t1", images=(IMAGE,)),
     )
     for network_id, name, subnet in ((BRIDGE, "bridge", "172.17"), (BACKEND, "backend", "172.18")):

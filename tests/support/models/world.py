@@ -26,11 +26,14 @@ from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.descriptor import OCI_CONFIG, Descriptor
 from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import image_alone
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.lib.errors import Rejected
 from engine.planning import transactions
+from engine.planning.image.names import change_names
 from engine.planning.transactions import EphemeralRange
+from engine.projections.images import Images
 from tests.support.memory import Memory
 
 CONTAINERS = [digit * 64 for digit in "abc"]
@@ -88,21 +91,27 @@ class World:
                 created_at=1,
                 layers=(),
                 config=config,
-                manifest=None,
                 labels={},
             )
         )
 
     def tag(self, image_id: str) -> bool:
-        owner = self.memory.state("name", f"image/{TAG}").owner
-        return self.tell(*transactions.tag(image_id, TAG, owner, 2))
+        return self.tell(*change_names(self.images(), {TAG: image_alone(image_id)}, 2))
 
     def untag(self, image_id: str) -> bool:
-        return self.tell(*transactions.untag(image_id, [TAG]))
+        return self.tell(*change_names(self.images(), dict.fromkeys(self.images().names_of(image_id).tags), 2))
+
+    def images(self) -> Images:
+        images = Images()
+        for image_id in IMAGES:
+            images.settle(f"image:{image_id}", self.memory.state("image", image_id))
+        images.parts["image_name"].settle(f"image_name:{TAG}", self.memory.state("image_name", TAG))
+        return images
 
     def remove_image(self, image_id: str) -> bool:
-        references = self.memory.state("image", image_id).references
-        return self.tell(*transactions.untag(image_id, references), image.RemoveImage(image_id=image_id, at=3)) and (
+        names = dict.fromkeys(self.images().names_of(image_id).tags)
+        deletion = image.RemoveImage(image_id=image_id, at=3)
+        return self.tell(*change_names(self.images(), names, 3, deletions=[deletion])) and (
             self.tell(image.ReportImageRemoved(image_id=image_id, layers=()))
         )
 
@@ -237,9 +246,7 @@ class World:
         self._check_tags()
 
     def _check_tags(self) -> None:
-        owner = self.memory.state("name", f"image/{TAG}").owner
-        having = [image_id for image_id in IMAGES if TAG in self.memory.state("image", image_id).references]
-        assert having == ([owner] if owner else [])
+        assert (self.memory.state("image_name", TAG).target is None) == (self.images().named(TAG) is None)
 
 
 def steps(world: World) -> dict[str, Callable[..., Any]]:

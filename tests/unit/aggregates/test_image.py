@@ -12,14 +12,8 @@ from engine.aggregates.image.image import (
     BUILDS_KEPT,
     DECIDER,
     ImageRemoved,
-    ImageRemoveRequested,
     ImageStatus,
-    ImageTagged,
-    ImageUntagged,
     RecordCompressedLayer,
-    RecordIndex,
-    TagImage,
-    UntagImage,
 )
 from engine.lib.errors import Reason
 from tests.support.aggregates.images import (
@@ -34,7 +28,6 @@ from tests.support.aggregates.images import (
     REMOVE,
     REMOVED,
     REQUIRE,
-    TAG,
     UNNAME,
 )
 from tests.support.memory import Story, outcome
@@ -50,13 +43,13 @@ TABLE = {
     ImageStatus.READY: (
         "nothing",
         "tagged",
-        "nothing",
-        "repository_digest_recorded",
+        "untagged",
+        "source_recorded",
         "nothing",
         "remove_requested",
         "nothing",
     ),
-    ImageStatus.REMOVING: (BUSY, BUSY, "nothing", BUSY, UNKNOWN, BUSY, "removed"),
+    ImageStatus.REMOVING: (BUSY, BUSY, BUSY, BUSY, UNKNOWN, BUSY, "removed"),
 }
 
 
@@ -79,28 +72,15 @@ def test_every_command_in_every_status(status: ImageStatus) -> None:
 def test_an_image_knows_its_size_its_layers_and_its_blobs() -> None:
     state = after(ADD)
     assert (state.size, state.chain) == (4096, (CHAIN,))
-    assert state.blobs == {ID, BLOB.digest, MANIFEST.digest}
+    assert state.blobs == {ID, BLOB.digest}
 
 
-def test_an_image_has_every_name_once() -> None:
-    assert after(ADD, NAME, NAME, RECORD, RECORD).references == {TAG}
-    Story(DECIDER, ID).when(ADD, NAME, NAME).then(ImageTagged(at=2, reference=TAG))
-    Story(DECIDER, ID).when(ADD, RECORD, RECORD).then()
+def test_a_source_is_recorded_once() -> None:
+    assert Story(DECIDER, ID).when(ADD, RECORD, RECORD).then().sources == {DIGEST}
 
 
-def test_a_name_can_be_removed_from_an_image() -> None:
-    assert Story(DECIDER, ID).when(ADD, NAME, UNNAME).then(ImageUntagged(reference=TAG)).references == frozenset()
-
-
-def test_a_repository_digest_can_be_removed_like_a_tag() -> None:
-    state = after(ADD, RECORD, UntagImage(image_id=ID, reference=DIGEST))
-    assert state.repository_digests == frozenset()
-
-
-def test_a_removal_takes_every_name_away_first() -> None:
-    story = Story(DECIDER, ID).when(ADD, NAME, RECORD, REMOVE)
-    state = story.then(ImageUntagged(reference=TAG), ImageUntagged(reference=DIGEST), ImageRemoveRequested(at=3))
-    assert (state.references, state.repository_digests) == (frozenset(), frozenset())
+def test_an_image_keeps_the_blobs_of_its_manifests_until_it_is_removed() -> None:
+    assert MANIFEST.digest in after(ADD, replace(REMOVE, blobs=(MANIFEST.digest,))).blobs
 
 
 def test_a_removed_image_leaves_no_state_and_can_be_added_again() -> None:
@@ -123,8 +103,7 @@ def test_a_refusal_has_dockers_message(commands: tuple[Command, ...], reason: Re
 
 
 def test_the_time_of_the_newest_tag_is_kept() -> None:
-    other = TagImage(image_id=ID, at=9, reference="docker.io/library/alpine:latest")
-    assert Story(DECIDER, ID).when(ADD, NAME, other).then(ImageTagged(at=9, reference=other.reference)).tagged_at == 9
+    assert after(ADD, NAME, replace(NAME, at=9)).tagged_at == 9
 
 
 def test_an_image_keeps_its_first_build_and_its_newest_ones() -> None:
@@ -136,7 +115,6 @@ def test_an_image_keeps_its_first_build_and_its_newest_ones() -> None:
     "command",
     [
         REMOVE,
-        RecordIndex(image_id=ID, index=MANIFEST, manifest=MANIFEST),
         RecordCompressedLayer(image_id=ID, layer=CHAIN, blob=BLOB),
     ],
 )
@@ -146,9 +124,3 @@ def test_an_image_that_is_being_removed_gets_no_new_content(command: Command) ->
 
 def test_the_layers_of_a_container_stay_in_use_without_its_image() -> None:
     assert used([], [ContainerState(container_id="c", layers=(CHAIN,))], []) == (frozenset(), {CHAIN})
-
-
-def test_an_image_knows_the_index_that_it_is_in() -> None:
-    index = replace(MANIFEST, digest="sha256:" + "1d" * 32)
-    state = after(ADD, RecordIndex(image_id=ID, index=index, manifest=MANIFEST))
-    assert (state.indexes[index.digest].index, state.indexes[index.digest].manifest) == (index, MANIFEST)

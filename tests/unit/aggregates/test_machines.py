@@ -334,11 +334,6 @@ class NameLedger(Machine):
             self.model[kind, name] = owner
 
     @rule(kind=KINDS, name=NAMES, owner=WHO)
-    def move(self, kind: NameKind, name: str, owner: str) -> None:
-        assert self.tell(names.MoveName(kind=kind, name=name, owner=owner))
-        self.model[kind, name] = owner
-
-    @rule(kind=KINDS, name=NAMES, owner=WHO)
     def release(self, kind: NameKind, name: str, owner: str) -> None:
         assert self.tell(names.ReleaseName(kind=kind, name=name, owner=owner))
         if self.model.get((kind, name)) == owner:
@@ -399,11 +394,9 @@ class SmallLives(Machine):
         assert self.tell(sample_transfers.BEGIN)
 
     @invariant()
-    def what_is_being_removed_has_no_user_and_no_name(self) -> None:
+    def a_volume_that_is_being_removed_has_no_user(self) -> None:
         volume = self.memory.state("volume", "data")
         assert volume.status.value == "ready" or not volume.references
-        image = self.memory.state("image", sample_images.ID)
-        assert image.status.value == "ready" or not image.references | image.repository_digests
 
 
 TestContainerLife = ContainerLife.TestCase

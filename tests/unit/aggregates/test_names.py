@@ -6,7 +6,6 @@ import pytest
 
 from engine.aggregates.system.names import (
     DECIDER,
-    MoveName,
     NameKind,
     NameReleased,
     NameReserved,
@@ -48,15 +47,6 @@ def test_claiming_a_name_twice_is_idempotent() -> None:
 def test_a_name_with_another_owner_is_refused(kind: NameKind, name: str, message: str) -> None:
     story = Story(DECIDER, f"{kind.value}/{name}")
     story.when(reserve(ONE, kind, name), reserve(OTHER, kind, name)).rejected(Reason.CONFLICT, message)
-
-
-def test_a_tag_moves_from_image_to_image() -> None:
-    story = Story(DECIDER, KEY).when(reserve(ONE), MoveName(kind=NameKind.CONTAINER, name="web", owner=OTHER))
-    assert story.then(NameReserved(owner=OTHER)).owner == OTHER
-
-
-def test_moving_a_name_to_its_owner_produces_no_event() -> None:
-    Story(DECIDER, KEY).when(reserve(ONE), MoveName(kind=NameKind.CONTAINER, name="web", owner=ONE)).then()
 
 
 def test_the_owner_can_release_its_name() -> None:

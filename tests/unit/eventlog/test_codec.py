@@ -98,6 +98,20 @@ def test_a_build_step_of_version_2_has_no_run_and_no_time() -> None:
     assert (event.step.parts, event.step.run, event.step.made_at) == (("part",), "", 0)
 
 
+def test_a_kept_image_of_version_1_has_targets_and_documents() -> None:
+    *_, event = READER.decode("kept.added@1", (SAMPLES / "kept.added@1.msgpack").read_bytes())
+    image = event.removed.image
+    first_manifest, manifest, attestation, index = ("sha256:" + digit * 64 for digit in "12af")
+    assert [target.digest for target in (*image.tags.values(), *image.digests.values())] == [
+        index,
+        first_manifest,
+        index,
+    ]
+    assert image.documents.digests == (index, first_manifest, manifest, attestation)
+    assert [entry.subject for entry in image.documents.indexes[0].entries] == [None, manifest]
+    assert image.platforms()[index].variant == "v6"
+
+
 def test_a_version_from_the_future_or_without_an_upcaster_is_refused() -> None:
     codec = EventCodec([Renamed], {})
     for topic in ("sample.renamed@4", "sample.renamed@1", "sample.unknown@1", "no topic at all", "sample.renamed@x"):

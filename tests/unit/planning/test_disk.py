@@ -11,14 +11,17 @@ from engine.aggregates.catalog import IMAGE
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member
-from engine.aggregates.image.image import FAILED_STEP, BaseImage, ImageLayer, ImageState, ImageStatus, Membership
+from engine.aggregates.image.image import FAILED_STEP, BaseImage, ImageLayer, ImageState, ImageStatus
+from engine.aggregates.image.manifest import RecordIndex
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import Entry, StoredIndex, image_alone
 from engine.config.disk import DiskConfig
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles, RotatedFile
 from engine.operations.disk.watch import interval_s
 from engine.planning import disk
+from engine.planning.image.names import change_names
 from engine.planning.image.removal import RemovalPlans
 from engine.projections.image_uses import ImageUse
 from engine.projections.views import Views
@@ -27,6 +30,7 @@ from tests.support.parts.views import views
 __all__ = ["views"]  # fixtures
 
 NOW = 100
+AMD64 = Platform(os="linux", architecture="amd64")
 
 
 def blob(name: str) -> Descriptor:
@@ -39,7 +43,7 @@ def add_image(views: Views, name: str, *chain: str, use: ImageUse | None = None,
         ImageLayer(diff_id=DiffID(layer), chain_id=ChainID(layer), blob=blob(layer), size=100)
         for layer in chain or (name,)
     )
-    state = ImageState(image_id=ImageID(name), status=ImageStatus.READY, layers=layers, **fields)
+    state = ImageState(image_id=ImageID(name), status=ImageStatus.READY, layers=layers, platform=AMD64, **fields)
     views.images.settle(IMAGE.stream(name), state)
     uses, *rest = msgspec.to_builtins(views.image_uses.dump())
     uses[name] = use or ImageUse(used_at=len(uses), is_pulled=True)
@@ -55,18 +59,21 @@ def test_only_pulled_images_without_own_tags_or_recent_use_are_collected_oldest_
     add_image(views, "oldest", use=ImageUse(used_at=1, is_pulled=True))
     add_image(views, "recent", use=ImageUse(used_at=NOW + 1, is_pulled=True))
     add_image(views, "built", use=ImageUse())
-    add_image(views, "named", use=ImageUse(is_pulled=True, own_tags=("mine",)))
+    add_image(views, "named")
+    views.images.rehearse(change_names(views.images, {"mine": image_alone(ImageID("named"))}, at=0))
+    views.image_uses.own_tags.add("mine")
     add_image(views, "held")
     assert collectable(views, "held") == ["oldest", "older"]
 
 
 def test_an_image_that_is_still_needed_is_not_collected(views: Views) -> None:
-    index = {Digest("index"): Membership(index=blob("index"), manifest=blob("manifest"))}
     for name in ("base", "parent", "deployed", "unused"):
         add_image(views, name)
     add_image(views, "built", "base", "top", use=ImageUse(), parent="parent")
-    add_image(views, "amd64", indexes=index)
-    add_image(views, "arm64", indexes=index)
+    add_image(views, "amd64")
+    add_image(views, "arm64")
+    entries = (Entry(digest=Digest("amd64")), Entry(digest=Digest("arm64")))
+    views.images.rehearse([RecordIndex(index=StoredIndex(descriptor=blob("index"), entries=entries))])
     container = ContainerState(container_id=ContainerID("web"), status=Status.EXITED, image_id=ImageID("arm64"))
     views.containers.settle("container:web", container)
     member = Member(container_id=ContainerID("old"), name="old", role="old", images=(ImageID("deployed"),))
@@ -88,12 +95,11 @@ def test_the_build_cache_has_no_image_that_a_user_has_pulled_or_loaded(views: Vi
 
 def test_an_unnamed_parent_goes_with_its_child_unless_a_container_uses_it(views: Views) -> None:
     add_image(views, "parent")
-    child = ImageState(image_id=ImageID("child"), parent=ImageID("parent"))
     plans = RemovalPlans(views.images, views.containers)
-    assert plans.parent_left(child) == views.images.get("parent")
+    assert plans.of_leftover("parent").image == views.images.get("parent")
     container = ContainerState(container_id=ContainerID("web"), status=Status.EXITED, image_id=ImageID("parent"))
     views.containers.settle("container:web", container)
-    assert plans.parent_left(child) is None
+    assert plans.of_leftover("parent") is None
 
 
 def test_a_shared_layer_counts_for_the_last_image_that_has_it(views: Views) -> None:

@@ -14,7 +14,7 @@ from engine.planning.image.references import tag_reference
 from engine.planning.image.removal import RemovalPlans
 from engine.planning.network import config_networks, ipam
 from engine.planning.network.requests import CreateNetworkBody, IPAMConfigBody
-from engine.projections.images import Images
+from engine.projections.images import Images, Names
 
 IMAGE = "sha256:" + "e5" * 32
 
@@ -48,4 +48,5 @@ def test_a_prune_keeps_the_tags_of_a_repository_that_a_container_names_by_digest
     user = ContainerState(container_id="c", config=ContainerConfig(image=f"app@{IMAGE}"))
     containers = SimpleNamespace(using_image=lambda _: [user], mounting_image=lambda _: [])
     tags = ["docker.io/library/app:1", "docker.io/library/other:1"]
-    assert RemovalPlans([], containers).unused_tags(ImageState(image_id=IMAGE, references=frozenset(tags))) == tags[1:]
+    images = SimpleNamespace(names_of=lambda _: Names.of(tags))
+    assert RemovalPlans(images, containers).unused_tags(ImageState(image_id=IMAGE)) == tags[1:]

@@ -69,7 +69,7 @@ def test_failed_deployments_are_dropped_first_and_the_target_is_kept(views: View
 def test_an_image_of_a_deployment_keeps_one_record_after_its_expiry(views: Views) -> None:
     views.deployments.settle("deployment:container/app", history_of("good"))
     for name in ("earlier", "last", "tag"):
-        image = RemovedImage(added=Mock(ImageAdded, layers=()), deleted=name != "tag")
+        image = RemovedImage(added=Mock(ImageAdded, layers=()), target=Mock(), deleted=name != "tag")
         removed = RemovedObject(kind=ObjectKind.IMAGE, key="image", name=name, image=image)
         views.kept.settle(f"kept:{name}", KeptState(kept_id=name, status=KeptStatus.KEPT, removed=removed))
     assert [record.kept_id for record in targets.expirable(views, 1)] == ["earlier", "tag"]

@@ -204,8 +204,7 @@ def test_a_tag_moves_to_the_image_that_got_it_last() -> None:
     assert host.tag(IMAGES[0])
     assert host.tag(IMAGES[1])
     host.check()
-    assert host.memory.state("image", IMAGES[0]).references == frozenset()
-    assert host.memory.state("image", IMAGES[1]).references == {TAG}
+    assert [host.images().names_of(image_id).tags for image_id in IMAGES[:2]] == [(), (TAG,)]
 
 
 def test_a_tag_taken_away_leaves_the_name_free() -> None:
@@ -213,7 +212,7 @@ def test_a_tag_taken_away_leaves_the_name_free() -> None:
     assert host.tag(IMAGES[0])
     assert host.untag(IMAGES[0])
     host.check()
-    assert host.memory.state("name", f"image/{TAG}").owner == ""
+    assert host.images().named(TAG) is None
 
 
 def test_a_container_answers_to_its_name_its_aliases_its_short_id_and_its_hostname() -> None:

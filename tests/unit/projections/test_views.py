@@ -9,11 +9,12 @@ from hypothesis import strategies as st
 
 from engine.aggregates import volume
 from engine.aggregates.container import commands as c
-from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.image.target import image_alone
 from engine.lib.errors import Reason, Rejected
+from engine.planning.image.names import change_names
 from engine.projections.base import Projection
 from engine.projections.containers import Containers
 from engine.projections.execs import Execs
@@ -134,11 +135,13 @@ def test_the_newest_container_is_listed_first() -> None:
 
 
 def images(*commands) -> Images:
-    memory = Memory()
-    memory.execute(sample_images.ADD, *commands)
     view = Images()
-    told(view, memory)
+    view.rehearse((sample_images.ADD, *commands))
     return view
+
+
+def named(*names: str, image_id: str = sample_images.ID):
+    return change_names(Images(), dict.fromkeys(names, image_alone(image_id)), at=1)
 
 
 @pytest.mark.parametrize(
@@ -156,16 +159,13 @@ def images(*commands) -> Images:
     ],
 )
 def test_an_image_is_found_by_id_name_digest_and_prefix(reference: str) -> None:
-    assert images(sample_images.NAME, sample_images.RECORD).find(reference).image_id == sample_images.ID
+    assert images(*named(sample_images.TAG, sample_images.DIGEST)).find(reference).image_id == sample_images.ID
 
 
 def test_a_name_that_looks_like_an_id_prefix_wins() -> None:
-    memory = Memory()
     other = "sha256:" + "77" * 32
-    tag = image.TagImage(image_id=other, at=1, reference="docker.io/library/e5e5:latest")
-    memory.execute(sample_images.ADD, msgspec.structs.replace(sample_images.ADD, image_id=other), tag)
-    view = Images()
-    told(view, memory)
+    add = msgspec.structs.replace(sample_images.ADD, image_id=other)
+    view = images(add, *named("docker.io/library/e5e5:latest", image_id=other))
     assert view.find("e5e5").image_id == other
     assert view.find("e5e5e").image_id == sample_images.ID
 
@@ -176,12 +176,6 @@ def test_a_name_that_looks_like_an_id_prefix_wins() -> None:
 )
 def test_a_missing_image_has_the_message_that_makes_the_cli_pull(reference: str, expected: str) -> None:
     assert refusal(images().find, reference) == (Reason.NOT_FOUND, f"No such image: {expected}")
-
-
-def test_the_owner_of_a_tag_can_be_looked_up() -> None:
-    assert images(sample_images.NAME).owner(sample_images.TAG) == sample_images.ID
-    assert images(sample_images.NAME, sample_images.UNNAME).owner(sample_images.TAG) == ""
-    assert images(sample_images.NAME, sample_images.REMOVE, sample_images.REMOVED).owner(sample_images.TAG) == ""
 
 
 # -- networks, volumes, execs --------------------------------------------------------------------------------------
@@ -249,7 +243,7 @@ def answers(views: list) -> list[object]:
     containers_, images_, networks_, volumes_, execs_ = views
     names = [*"web db".split(), *NAMES_OF_IDS]
     actual = [state.container_id if (state := _try(containers_.find, name)) else None for name in names]
-    tags = [images_.owner("docker.io/library/alpine:latest"), _try(images_.find, "alpine"), _try(images_.find, "1111")]
+    tags = [_try(images_.find, "alpine"), _try(images_.find, "1111")]
     execs = [[state.exec_id for state in execs_.of(container_id)] for container_id in NAMES_OF_IDS]
     lists = [[dumped(view)] for view in (containers_, images_, networks_, volumes_, execs_)]
     return [actual, tags, execs, lists]

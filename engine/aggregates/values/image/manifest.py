@@ -37,6 +37,7 @@ from engine.aggregates.values.image.descriptor import (
     Descriptor,
 )
 from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.target import Entry, StoredIndex, StoredManifest
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.json_matching import fold
@@ -45,6 +46,8 @@ CONFIG_BYTES_MAX = 8 << 20
 MANIFEST_BYTES_MAX = 4 << 20
 """Larger manifests are refused (distribution's own limit)."""
 
+ENTRIES_MAX = 1024
+"""The most entries that an index in an archive may have, and that the log records besides those of local images."""
 HISTORY_MAX = 50_000
 INT64_MAX = 2**63 - 1
 
@@ -75,6 +78,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     layers: tuple[Descriptor, ...]
     annotations: Mapping[str, str] = {}
 
+    def stored_as(self, blob: Descriptor) -> StoredManifest:
+        """Return the record of this manifest, given the blob that contains it."""
+        own = replace(blob, media_type=self.media_type)
+        return StoredManifest(descriptor=own, config=self.config, layers=self.layers)
+
 
 class IndexEntry(msgspec.Struct, frozen=True, kw_only=True):
     """One image of an index. `platform` is None if the index names none."""
@@ -83,12 +91,35 @@ class IndexEntry(msgspec.Struct, frozen=True, kw_only=True):
     platform: Platform | None = None
     annotations: Mapping[str, str] = {}
 
+    @property
+    def subject(self) -> Digest | None:
+        """For attestations, the digest of the manifest that they describe, or "". None for all other entries."""
+        if ATTESTATION not in self.annotations:
+            return None
+        subject = self.annotations.get(ATTESTATION_OF, "")
+        return Digest(subject if SHA256_DIGEST.fullmatch(subject) else "")
+
 
 class ImageIndex(msgspec.Struct, frozen=True, kw_only=True):
     """Images with one name, usually one for each platform."""
 
     media_type: str
     entries: tuple[IndexEntry, ...]
+
+    def stored_as(self, blob: Descriptor, manifests: Sequence[StoredManifest]) -> StoredIndex:
+        """Return the record of this index, given the blob that contains it, and the manifests that arrive with it.
+
+        One that the index does not list gets an entry too: the engine has written it in place of a false one.
+        """
+        arriving = dict.fromkeys(manifest.descriptor.digest for manifest in manifests)
+        entries = [
+            Entry(digest=entry.descriptor.digest, platform=entry.platform, subject=entry.subject)
+            for number, entry in enumerate(self.entries)
+            if number < ENTRIES_MAX or entry.descriptor.digest in arriving
+        ]
+        listed = {entry.digest for entry in entries}
+        entries += (Entry(digest=digest) for digest in arriving if digest not in listed)
+        return StoredIndex(descriptor=replace(blob, media_type=self.media_type), entries=tuple(dict.fromkeys(entries)))
 
 
 class _PlatformFields(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from engine.aggregates.image.image import ImageState
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of, decode_platform
@@ -18,6 +17,7 @@ from engine.lib.errors import Reason, Rejected
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.image.listing import select_images
 from engine.planning.image.references import tag_reference
+from engine.projections.images import Resolved
 from engine.reactors.image.reactor import ImageReactor
 
 
@@ -26,16 +26,14 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
     views = store.views
     serializer = ImageSerializer(views, images, config)
 
-    def find(name: str, platform: str | None) -> ImageState:
-        if platform is None:
-            return views.images.find(name)
-        return views.images.for_platform(name, decode_platform(platform))
+    def resolve(name: str, platform: str) -> Resolved:
+        return views.images.resolve(name, decode_platform(platform) if platform else None)
 
     @routes.get("/images/json")
     async def list_images() -> Response:
         query = Query.of(request)
         version = request.api_version
-        states = await select_images(views.images, query.filters(), store.clock.now_ns(), include_all=query.flag("all"))
+        rows = await select_images(views.images, query.filters(), store.clock.now_ns(), include_all=query.flag("all"))
         uses = views.images.layers if version >= (1, 42) and query.flag("shared-size") else None
         manifests = version >= (1, 47) and query.flag("manifests")
         identity = version >= (1, 54) and query.flag("identity")
@@ -43,8 +41,8 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
             raise Rejected(Reason.INVALID, "conflicting options: identity requires manifests=1")
         return json_response(
             [
-                await serializer.summary(state, version, uses, manifests=manifests, identity=identity)
-                async for state in Yielding(states)
+                await serializer.summary(state, names, version, uses, manifests=manifests, identity=identity)
+                async for state, names in Yielding(rows)
             ]
         )
 
@@ -56,10 +54,10 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
         platform = query.text("platform") if version >= (1, 49) else ""
         if manifests and platform:
             raise Rejected(Reason.INVALID, "conflicting options: manifests and platform options cannot both be set")
-        state = find(name, platform or None)
-        document = await serializer.inspection(state, name, version, manifests=manifests)
+        resolved = resolve(name, platform)
+        document = await serializer.inspection(resolved, version, manifests=manifests)
         if platform and "Descriptor" in document:
-            document["Descriptor"] = manifest_descriptor(views.images, state.image_id, name) or document["Descriptor"]
+            document["Descriptor"] = manifest_descriptor(resolved) or document["Descriptor"]
         return json_response(document)
 
     @routes.get("/images/<path:name>/attestations")
@@ -70,16 +68,16 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
         platforms = query.all("platform")
         if len(platforms) > 1:
             raise Rejected(Reason.INVALID, "only one platform value is supported")
-        state = find(name, platforms[0] if platforms else None)
-        index = views.images.index_of(views.images.find(name), name)
-        statements = await images.statements(state, index, query.all("type"), with_bodies=query.flag("statement"))
+        resolved = resolve(name, platforms[0] if platforms else "")
+        statements = await images.statements(resolved, query.all("type"), with_bodies=query.flag("statement"))
         return json_response(statements)
 
     @routes.get("/images/<path:name>/history")
     async def history(name: str) -> Response:
         platform = Query.of(request).text("platform") if request.api_version >= (1, 48) else ""
-        lineage = views.images.lineage(find(name, platform or None))
-        return json_response(serializers.history([(state, await images.configs.read(state)) for state in lineage]))
+        lineage = views.images.lineage(resolve(name, platform).image)
+        configs = [(state, await images.configs.read(state)) for state in lineage]
+        return json_response(serializers.history(configs, views.images))
 
     @routes.post("/images/<path:name>/tag")
     async def tag(name: str) -> Response:
@@ -89,8 +87,7 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
             raise Rejected(Reason.INVALID, "invalid reference format")
         if reference.looks_like_id:
             raise Rejected(Reason.INVALID, "refusing to create an ambiguous tag using digest algorithm as name")
-        state = views.images.find(name)
-        await images.registrar.tag(state.image_id, reference, cause_of(request), views.images.index_of(state, name))
+        await images.registrar.tag(name, reference, cause_of(request))
         return empty(201)
 
     @routes.post("/images/prune")

@@ -94,6 +94,7 @@ class DiskUsage:
         items = [
             image_serializers.summary(
                 state,
+                views.images.names_of(state.image_id),
                 image_serializers.ListFacts(containers=users[state.image_id], shared=views.images.layers),
                 max(version, (1, 51)),
             )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from engine.aggregates.image.image import ImageLayer, ImageState
+from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import DiffID, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.storage import LayerStore, StoredLayer, VerifiedLayer
@@ -25,9 +25,9 @@ def record_of(layer: StoredLayer) -> ImageLayer:
     return ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.content.blob, size=layer.size)
 
 
-def has_same_blobs(image: ImageState, layers: Sequence[StoredLayer]) -> bool:
+def has_same_blobs(recorded: Sequence[ImageLayer], layers: Sequence[StoredLayer]) -> bool:
     """Return whether no blob of an image was replaced, so that its manifest is true."""
-    return [layer.blob.digest for layer in image.layers] == [layer.content.blob.digest for layer in layers]
+    return [layer.blob.digest for layer in recorded] == [layer.content.blob.digest for layer in layers]
 
 
 class RecordedLayers:
@@ -37,9 +37,11 @@ class RecordedLayers:
         self._images = images
         self._layers = layers
 
-    async def of_image(self, image: ImageState, hold: Hold, *, may_replace: bool = True) -> tuple[StoredLayer, ...]:
-        """Return the layers of an image, lowest first. See `verified`."""
-        return tuple([await self.verified(layer, hold, may_replace=may_replace) for layer in image.layers])
+    async def all_verified(
+        self, layers: Sequence[ImageLayer], hold: Hold, *, may_replace: bool = True
+    ) -> tuple[StoredLayer, ...]:
+        """Like `verified`, for the layers of an image."""
+        return tuple([await self.verified(layer, hold, may_replace=may_replace) for layer in layers])
 
     async def verified(self, layer: ImageLayer, hold: Hold, *, may_replace: bool = True) -> StoredLayer:
         """Return a layer with a blob that has its DiffID.
@@ -58,7 +60,8 @@ class RecordedLayers:
             content = await self._replacement(layer, hold)
         if content is None:
             children_first = sorted(self._images, key=lambda image: image.added_at, reverse=True)
-            affected = " ".join(short(image.image_id) for image in children_first if layer.blob.digest in image.blobs)
+            users = (image for image in children_first if layer.blob.digest in self._images.blobs_of(image))
+            affected = " ".join(short(image.image_id) for image in users)
             raise DriverError(
                 "verify layer",
                 f"the stored blob {layer.blob.digest} does not contain layer {layer.diff_id}: it is damaged, or came "

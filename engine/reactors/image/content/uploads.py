@@ -132,8 +132,9 @@ class LayerPush:
                 continue
             for name in map(parse, images.sources_of(state)):
                 if name.domain == self._repository.domain and name.path != self._repository.path:
-                    image = state.as_in(Digest(name.digest)) if name.digest in state.indexes else state
-                    has_blob = any(other.blob.digest == layer.blob.digest for other in image.layers)
+                    is_stored = images.has_document(Digest(name.digest))
+                    layers = images.resolve_image(state, name.digest).layers if is_stored else state.layers
+                    has_blob = any(other.blob.digest == layer.blob.digest for other in layers)
                     (same_blob if has_blob else other_blob).add(name.path)
         return [*sorted(same_blob), *sorted(other_blob - same_blob)][:MOUNTS_MAX]
 

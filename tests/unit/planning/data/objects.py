@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member, Verdict
 from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus
+from engine.aggregates.image.name import SetImageName
 from engine.aggregates.kept import KeptState, KeptStatus
 from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
 from engine.aggregates.snapshot import SnapshotState
@@ -21,11 +22,15 @@ from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Entry, StoredIndex, StoredManifest, Target
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.lib.errors import Reason, Rejected
+from engine.planning.image.names import record_documents
+from engine.planning.image.removal import Removal
 from engine.planning.undo import keeping
+from engine.projections.images import Images
 from engine.projections.networks import Networks
 from engine.projections.views import Views
 
@@ -67,17 +72,46 @@ def tag(name: str) -> str:
     return f"docker.io/library/{name}:latest"
 
 
-def image(name: str = "shop", **fields: Any) -> ImageState:
+class NamedImage(ImageState, frozen=True, kw_only=True):
+    """An image with the names and documents that lead to it.
+
+    Attributes:
+        names: The digest of each name's target; "" for the image alone.
+    """
+
+    names: Mapping[str, str] = {}
+    documents: Documents = NO_DOCUMENTS
+
+
+def image(name: str = "shop", **fields: Any) -> NamedImage:
     """Return a tagged image with one layer of 110 bytes."""
-    state = ImageState(
-        image_id=f"id-{name}",
+    image_id = fields.get("image_id", f"id-{name}")
+    state = NamedImage(
+        image_id=image_id,
         status=ImageStatus.READY,
         platform=Platform(os="linux", architecture="amd64"),
         config=blob("config"),
         layers=(ImageLayer(diff_id=name, chain_id=name, blob=blob(name), size=100),),
-        references=frozenset({tag(name)}),
+        names={tag(name): ""},
     )
     return replace(state, **fields)
+
+
+def index_of(image_id: str, name: str = "shop") -> Documents:
+    """Return the index `sha256:index`, which lists only an image from `image`."""
+    config = replace(blob("config"), digest=image_id)
+    manifest = StoredManifest(descriptor=blob("manifest"), config=config, layers=(blob(name),))
+    index = StoredIndex(descriptor=blob("index"), entries=(Entry(digest=manifest.descriptor.digest),))
+    return Documents(indexes=(index,), manifests=(manifest,))
+
+
+def put_image(images: Images, state: NamedImage) -> Images:
+    images.settle(f"image:{state.image_id}", state)
+    targets = {
+        name: Target(digest=digest or state.image_id, image_id=state.image_id) for name, digest in state.names.items()
+    }
+    images.rehearse((*record_documents(state.documents), *(SetImageName(name=n, target=t) for n, t in targets.items())))
+    return images
 
 
 def mount(source: str, destination: str = "/data", **fields: Any) -> MountPoint:
@@ -101,7 +135,8 @@ def kept(state: Any, kept_id: str = "", *, deleted: bool = True, **fields: Any) 
         case NetworkState():
             (command,) = keeping.network(TERMS, state)
         case _:
-            (command,) = keeping.image(TERMS, state, [*state.references, *state.repository_digests], deleted=deleted)
+            removal = Removal(image=state, names=tuple(state.names), delete=deleted)
+            (command,) = keeping.image(TERMS, put_image(Images(), state), removal)
     kept_id = kept_id or command.removed.name.removesuffix(":latest")
     record = KeptState(kept_id=kept_id, status=KeptStatus.KEPT, removed=command.removed, by=TERMS.by, at=100, until=200)
     return replace(record, **fields)
@@ -126,11 +161,13 @@ def history(*deployments: Deployment, **fields: Any) -> HistoryState:
 
 def put(views: Views, *states: Any) -> Views:
     for state in states:
+        if isinstance(state, NamedImage):
+            put_image(views.images, state)
+            continue
         view, key = {
             ContainerState: (views.containers, "container_id"),
             VolumeState: (views.volumes, "name"),
             NetworkState: (views.networks, "network_id"),
-            ImageState: (views.images, "image_id"),
             KeptState: (views.kept, "kept_id"),
             HistoryState: (views.deployments, "scope"),
             SnapshotState: (views.snapshots, "reference"),

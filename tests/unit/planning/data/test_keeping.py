@@ -11,7 +11,7 @@ from engine.aggregates.container.events import ContainerCreated, EarlierRuns
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageAdded, Membership
+from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import (
     KeepObject,
     ObjectKind,
@@ -21,12 +21,15 @@ from engine.aggregates.kept import (
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.track_record import TrackRecord
+from engine.aggregates.values.image.target import Target, image_alone
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import KEEP_LABEL, ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.volume import VolumeCreated
 from engine.drivers.interfaces.storage import DiskSpace
+from engine.planning.image.removal import Removal
 from engine.planning.undo import actors, forecast, keeping
+from engine.projections.images import Images
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import (
     BIND_OPTIONS,
@@ -38,9 +41,11 @@ from tests.unit.planning.data.objects import (
     check_sentences,
     container,
     image,
+    index_of,
     mount,
     network,
     put,
+    put_image,
     service,
     tag,
     volume,
@@ -193,38 +198,35 @@ def test_a_network_is_kept_on_a_full_disk(ipam_driver: str, lost: str) -> None:
 def test_the_layers_of_an_image_are_kept_if_there_is_room(
     terms: Any, fields: dict[str, Any], options: dict[str, bool], lost: list[str]
 ) -> None:
-    assert [command.lost for command in keeping.image(terms, image(**fields), [], **options)] == lost
+    state = image(**fields)
+    removal = Removal(image=state, delete=options["deleted"])
+    commands = keeping.image(terms, put_image(Images(), state), removal, needs_space="needs_space" in options)
+    assert [command.lost for command in commands] == lost
 
 
 def test_a_kept_image_has_the_names_that_it_has_lost() -> None:
-    fields, digest = (
-        distinct("created_at", "labels", "parent") | {"manifest": blob("manifest")},
-        "docker.io/library/a@sha256:" + "1" * 64,
-    )
-    index = Membership(index=blob("index"), manifest=blob("manifest"))
-    names = {
-        "references": frozenset(map(tag, "abc")),
-        "repository_digests": frozenset({digest}),
-        "tagged_indexes": {tag("a"): "index"},
-    }
+    fields = distinct("created_at", "labels", "parent")
+    image_id, digest = "sha256:" + "2" * 64, "docker.io/library/a@sha256:" + "1" * 64
+    names = {tag("a"): "sha256:index", tag("b"): "", tag("c"): "", digest: "sha256:index"}
     copied = {"compressed": {"layer": blob("small")}, "signatures": ("signature",)}
-    state = image(
-        added_at=3, image_id="sha256:" + "2" * 64, indexes={"index": index}, **fields | names | copied | PULLED
-    )
+    state = image(added_at=3, image_id=image_id, names=names, documents=index_of(image_id), **fields | copied | PULLED)
+    images = put_image(Images(), state)
+    in_index = Target(digest="sha256:index", image_id=image_id)
     added = ImageAdded(at=3, platform=state.platform, layers=state.layers, config=state.config, origin="undo", **fields)
     expected = RemovedImage(
         added=added,
         deleted=True,
-        tags={tag("a"): "index", tag("b"): ""},
-        digests=(digest,),
+        target=image_alone(image_id),
+        tags={tag("a"): in_index, tag("b"): image_alone(image_id)},
+        digests={digest: in_index},
         sources=("shop@1",),
-        indexes=(index,),
-        blobs=tuple(sorted(state.blobs)),
+        documents=state.documents,
+        blobs=tuple(sorted(state.blobs | state.documents.blobs)),
         **copied,
     )
-    (command,) = keeping.image(TERMS, state, [tag("a"), tag("b"), digest], deleted=True)
+    (command,) = keeping.image(TERMS, images, Removal(image=state, names=(tag("a"), tag("b"), digest), delete=True))
     assert command.removed == RemovedObject(kind=ObjectKind.IMAGE, key=state.image_id, name="a:latest", image=expected)
-    assert keeping.image(TERMS, state, [], deleted=True)[0].removed.name == "2" * 12
+    assert keeping.image(TERMS, images, Removal(image=state, delete=True))[0].removed.name == "2" * 12
 
 
 def test_other_objects_are_only_listed_and_nothing_is_kept_without_terms() -> None:

@@ -10,7 +10,6 @@ from msgspec.structs import asdict, replace
 
 from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, NETWORK, VOLUME
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.image.image import Membership
 from engine.aggregates.kept import (
     KeptState,
     RestoreKept,
@@ -18,6 +17,7 @@ from engine.aggregates.kept import (
 from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, HostConfig
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.image.signature import Signature
+from engine.aggregates.values.image.target import Target
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.config.daemon import AddressPool
@@ -39,6 +39,7 @@ from tests.unit.planning.data.objects import (
     history,
     ids,
     image,
+    index_of,
     kept,
     mount,
     network,
@@ -139,20 +140,18 @@ def test_one_object_can_be_renamed(views: Views, chosen: list[KeptState], name: 
     check(lambda: restore.selection_of(chosen, views, name).records[0].removed, expected)
 
 
-@pytest.mark.parametrize(("indexes", "index"), [({}, ""), ({tag("shop"): "index"}, "index")])
-def test_a_renamed_image_has_only_the_new_tag(views: Views, indexes: dict[str, str], index: str) -> None:
-    record = kept(image(tagged_indexes=indexes, repository_digests=frozenset({DIGEST})))
+@pytest.mark.parametrize("digest", ["id-shop", "sha256:index"])
+def test_a_renamed_image_has_only_the_new_tag(views: Views, digest: str) -> None:
+    record = kept(image(names={tag("shop"): digest, DIGEST: digest}, documents=index_of("id-shop")))
     removed = restore.selection_of([record], views, "new").records[0].removed
-    assert (removed.name, removed.image.tags, removed.image.digests) == ("new", {tag("new"): index}, ())
+    target = Target(digest=digest, image_id="id-shop")
+    assert (removed.name, removed.image.tags, removed.image.digests) == ("new", {tag("new"): target}, {})
 
 
 def test_the_transaction_brings_all_objects_back(views: Views) -> None:
-    index = Membership(index=blob("index"), manifest=blob("manifest"))
     shop = image(
-        manifest=blob("manifest"),
-        repository_digests=frozenset({DIGEST}),
-        indexes={"sha256:index": index},
-        tagged_indexes={tag("shop"): "sha256:index"},
+        names={tag("shop"): "sha256:index", DIGEST: ""},
+        documents=index_of("id-shop"),
         compressed={"sha256:shop": blob("small")},
         signatures=(Mock(Signature),),
     )
@@ -166,15 +165,9 @@ def test_the_transaction_brings_all_objects_back(views: Views) -> None:
     assert after.containers.named("app").networks == (*attached("net"), NetworkAttachment(name="gone"))
     assert (after.volumes.get("data").references, after.volumes.get("data").kept_id) == ({"id-app"}, "data")
     assert (after.networks.get("id-net").settings, after.networks.get("id-net").created_at) == (network().settings, 5)
-    for field in (
-        "references",
-        "repository_digests",
-        "indexes",
-        "tagged_indexes",
-        "compressed",
-        "layers",
-        "signatures",
-    ):
+    assert after.images.names_of("id-shop").all == (tag("shop"), DIGEST)
+    assert after.images.resolve("shop").index == shop.documents.indexes[0]
+    for field in ("compressed", "layers", "signatures"):
         assert getattr(after.images.get("id-shop"), field) == getattr(shop, field)
     assert after.images.get("id-shop").tagged_at == 300
     assert (len(after.kept.keys()), after.kept.listed(), len(views.kept.listed())) == (4, [], 4)
@@ -209,14 +202,11 @@ def test_a_network_is_not_restored_on_a_parent_interface_that_another_one_uses(v
 
 
 def test_an_existing_image_gets_its_tag_back_without_an_index_that_it_lacks(views: Views) -> None:
-    put(views, image(references=frozenset()), image("other", repository_digests=frozenset({DIGEST})))
-    record = kept(image(tagged_indexes={tag("shop"): "gone"}, repository_digests=frozenset({DIGEST})), deleted=False)
-    state = restored(views, record, kept(image(image_id="second"), "second")).state(IMAGE, "id-shop")
-    assert (state.references, state.repository_digests, any(state.tagged_indexes.values())) == (
-        {tag("shop")},
-        set(),
-        False,
-    )
+    put(views, image(names={}), image("other", names={DIGEST: ""}))
+    record = kept(image(names={tag("shop"): "sha256:index", DIGEST: ""}, documents=index_of("id-shop")), deleted=False)
+    images = restored(views, record, kept(image(image_id="second"), "second")).views(views).images
+    assert images.names_of("id-shop").all == (tag("shop"),)
+    assert images.resolve("shop").index is None
 
 
 @pytest.mark.parametrize(
@@ -333,11 +323,11 @@ def test_the_removal_of_successors_keeps_all_of_them(views: Views) -> None:
         ("volume data", False),
         ("image shop:latest", False),
     ]
-    assert (list(after.containers), list(after.networks), list(after.volumes), after.images.owner(tag("shop"))) == (
+    assert (list(after.containers), list(after.networks), list(after.volumes), after.images.named(tag("shop"))) == (
         [],
         [],
         [],
-        "",
+        None,
     )
     assert after.kept.listed()[-1].removed.image.deleted is False
     assert {command.at for command in commands if hasattr(command, "at")} == {100}

@@ -183,7 +183,7 @@ def test_a_project_has_its_volumes_and_marked_folders(
     own = {PROJECT_LABEL: "shop"}
     put(views, volume("own", labels=own), volume("far", labels=own, driver="rclone"), volume("unnamed", anonymous=True))
     put(views, container("app", service("web") | {SNAPSHOT_LABEL: "/marked"}, mounts=(point,)))
-    put(views, container("db", service("db"), image_id="local"), image(repository_digests=frozenset({"b@2", "a@1"})))
+    put(views, container("db", service("db"), image_id="local"), image(names={"b@2": "", "a@1": ""}))
     data, _, sentences = snapshot.project_data("shop", views)
     assert data == ProjectData(name="shop", sources=sources, images={"web": "a@1", "db": "local"})
     check_sentences(sentences, warnings)

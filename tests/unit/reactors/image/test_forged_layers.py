@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from engine.aggregates.decider import Cause
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, DOCKER_LAYER_GZIP, DOCKER_MANIFEST, descriptor_of
-from engine.aggregates.values.image.manifest import parse_image_config
+from engine.aggregates.values.image.manifest import parse_image_config, parse_manifest
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.image.target import Documents
 from engine.drivers.interfaces.storage import chunks_of
 from engine.reactors.image.pull import add_image
 from tests.support.images import TestImage, check_diff_ids, check_saved_image, digest, forged_image, image_of, layer_of
@@ -52,13 +55,16 @@ async def record_unchecked(engine: TestEngine, forged: TestImage, honest: TestIm
     for body in (blob, config, forged.manifest):
         await engine.storage.blobs.ingest(chunks_of(body))
     (layer,) = engine.store.views.images.find(honest.image_id).layers
-    manifest = descriptor_of(forged.manifest, DOCKER_MANIFEST)
-    add = add_image(
-        parse_image_config(config), descriptor_of(config, DOCKER_CONFIG), (), at=1, origin="pull", manifest=manifest
-    )
+    add = add_image(parse_image_config(config), descriptor_of(config, DOCKER_CONFIG), (), at=1, origin="pull")
     add = replace(add, layers=(replace(layer, blob=descriptor_of(blob, DOCKER_LAYER_GZIP)),))
-    await engine.execute(add)
-    await engine.ask("POST", f"/images/{forged.image_id}/tag?repo={REPOSITORY}")
+    manifest = parse_manifest(forged.manifest).stored_as(descriptor_of(forged.manifest, DOCKER_MANIFEST))
+    await engine.images.registrar.add(
+        add,
+        cause=Cause(actor="test", correlation=""),
+        names=[parse(f"{REPOSITORY}:latest")],
+        target=manifest.descriptor.digest,
+        documents=Documents(manifests=(manifest,)),
+    )
 
 
 async def test_a_false_blob_of_an_earlier_version_is_replaced_or_stays_in_the_engine(tmp_path: Path) -> None:

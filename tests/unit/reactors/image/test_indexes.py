@@ -1,4 +1,4 @@
-"""A name that refers to an index: one image runs here, the others are its parts, and the index stays complete."""
+"""A name that refers to an index: one of its images runs here, and the index stays complete."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_a_tag_stays_with_the_native_platform(tmp_path: Path) -> None:
             blobs = len(image.manifest) + sum(len(blob) for blob in image.blobs.values())
             unpacked = manifest["ImageData"]["Size"]["Unpacked"]
             assert manifest["Size"] == {"Content": blobs, "Total": blobs + unpacked}
-        assert {row["Id"] for row in await listed(engine, "all=1")} == {NATIVE.image_id, FOREIGN.image_id}
+        assert {row["Id"] for row in await listed(engine, "all=1")} == {NATIVE.image_id}
         assert await listed(engine, 'filters={"dangling":["true"]}') == []
         _, inspected = await engine.ask("GET", f"/images/multi/json?platform={FOREIGN_QUERY}")
         assert (inspected["Id"], inspected["Architecture"]) == (FOREIGN.image_id, OTHER_ARCHITECTURE)
@@ -660,7 +660,9 @@ async def test_one_image_of_an_index_is_pushed_and_saved_with_its_manifest_in_th
             await engine.lines("POST", pull("multi", tag))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
         assert (await push(engine))[-1]["aux"]["Digest"] == digest(NATIVE.manifest)
-        (entry,) = json.loads(members(await saved(engine, "names=multi:latest"))["index.json"])["manifests"]
+        native = urllib.parse.quote(json.dumps({"os": "linux", "architecture": ARCHITECTURE}))
+        archive = await saved(engine, f"names=multi:latest&platform={native}")
+        (entry,) = json.loads(members(archive)["index.json"])["manifests"]
         assert entry["digest"] == digest(NATIVE.manifest)
 
 

@@ -17,6 +17,7 @@ from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.config.image_policy import read
 from engine.drivers.linux.signatures.verifier import SandboxedVerifier
+from engine.projections.images import Images
 from engine.reactors.image.policy import PolicyEnforcer, PolicyError
 
 DIGEST = Digest("sha256:" + "cafe" * 16)
@@ -36,7 +37,9 @@ def enforcer_for(chunk_count: int) -> PolicyEnforcer:
     registry = mock.AsyncMock(blob=blob)
     registry.manifest.return_value.body = json.dumps({"layers": [layer]}).encode()
     registry.referrers.return_value = b"{}"
-    return PolicyEnforcer(mock.Mock(log=mock.AsyncMock()), registry, SandboxedVerifier(mock.Mock()), policy)
+    store = mock.Mock(log=mock.AsyncMock())
+    store.views.images = Images()
+    return PolicyEnforcer(store, registry, SandboxedVerifier(mock.Mock()), policy)
 
 
 async def test_a_signature_download_that_is_too_slow_is_abandoned(autojump_clock: trio.testing.MockClock) -> None:

@@ -293,8 +293,8 @@ async def test_a_tag_moves_to_the_newer_image(tmp_path: Path) -> None:
 
 
 async def test_a_restart_fails_open_transfers_finishes_removals_and_collects_orphans(tmp_path: Path) -> None:
-    from engine.aggregates.image.image import RemoveImage
     from engine.aggregates.image.transfer import BeginTransfer
+    from engine.planning.image.removal import RemovalPlans
 
     registry = MemoryRegistry()
     image = image_of(BASE)
@@ -306,7 +306,10 @@ async def test_a_restart_fails_open_transfers_finishes_removals_and_collects_orp
         """Produce the state after a crash: an open transfer, an unused blob, a removal without its outcome."""
         await engine.execute(BeginTransfer(transfer_id="t" * 64, at=1, kind="pull", reference="x"))
         await engine.storage.blobs.ingest(once(b"orphan"))
-        await engine.execute(RemoveImage(image_id=image.image_id, at=1))  # type: ignore[arg-type]  # a str in tests
+        images = engine.store.views.images
+        await engine.execute(
+            *RemovalPlans(images, engine.store.views.containers).of("alpine", force=False).commands(images, 1)
+        )
         assert await engine.images.recover() == 1
 
     async with running_engine(tmp_path, registry_port=registry, prepare=crash) as engine:

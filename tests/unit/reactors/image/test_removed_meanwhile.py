@@ -67,7 +67,10 @@ async def test_new_content_survives_a_concurrent_removal(
         assert not [line for line in lines if "error" in line]
         state = engine.store.views.images.find("app:v1")
         inventory = await engine.storage.layers.inventory()
-        assert (set(inventory.blobs), set(inventory.layers)) == (state.blobs, set(state.chain))
+        assert (set(inventory.blobs), set(inventory.layers)) == (
+            engine.store.views.images.blobs_of(state),
+            set(state.chain),
+        )
         await remove()
         assert await is_empty(engine)
 

@@ -7,17 +7,17 @@ it has the manifests' digests, and `manifest.json` adds names. Raises Rejected(I
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID, Digest
-from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, OCI_CONFIG, Descriptor, descriptor_of
+from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, OCI_CONFIG, Descriptor
 from engine.aggregates.values.image.manifest import (
     ATTESTATION,
-    ATTESTATION_OF,
+    ENTRIES_MAX,
     ImageIndex,
     IndexEntry,
     Manifest,
@@ -29,13 +29,12 @@ from engine.aggregates.values.image.manifest import (
 )
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse as parse_reference
+from engine.aggregates.values.image.target import StoredManifest
 from engine.drivers.linux.storage.tar.decompress import codec_by_magic
 from engine.lib.errors import Reason, Rejected
 
 _JSON_BYTES_MAX = 8 << 20
 _LINKS_MAX = 16
-_ENTRIES_MAX = 1024
-"""The most entries of an index below `index.json`."""
 _WORK, _WORK_PER_MEMBER, _WORK_PER_STEP = 32 << 20, 32 << 10, 1 << 10
 """The limits on the work, in bytes of JSON. Documents can name each other any number of times."""
 _ATTESTATIONS_MAX = 128
@@ -61,8 +60,7 @@ class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
         manifest_body: b"" if the archive has no manifest for it.
         references: The image's canonical names, with tags.
         index: The index that the references stand for, if the image is part of one.
-        attestations: The attestation manifest in that index, followed by its blobs.
-        other_entries: See `Membership`.
+        attachments: See `LoadedImage`.
     """
 
     config: Descriptor
@@ -71,8 +69,7 @@ class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
     manifest_media_type: str = ""
     references: tuple[str, ...] = ()
     index: Descriptor | None = None
-    attestations: tuple[Descriptor, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
+    attachments: tuple[StoredManifest, ...] = ()
 
 
 class Archive:
@@ -138,8 +135,6 @@ def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[F
             raise _invalid("invalid archive: does not contain a manifest.json")
         return named
     images = _layout_images(archive, archive.read(layout), platforms)
-    if not platforms:
-        images = tuple(_with_other_entries(archive, images))
     # manifest.json names only a configuration, which several indexes can share, so it only adds names.
     in_layout = {reference for image in images for reference in image.references}
     references = {
@@ -174,14 +169,17 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         for chosen in images[entry.descriptor]:
             archive.spend()
             names.setdefault((chosen, inner), []).extend(entry_names)
-    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in names} if inner}
-    return tuple(
-        msgspec.structs.replace(
-            _image_by_manifest(archive, manifest, tuple(dict.fromkeys(references)), inner),
-            attestations=attested[inner].get(manifest.digest, ()) if inner else (),
-        )
-        for (manifest, inner), references in names.items()
-    )
+    chosen_in: dict[Descriptor | None, set[Digest]] = {}
+    for manifest, inner in names:
+        chosen_in.setdefault(inner, set()).add(manifest.digest)
+    found = []
+    for (manifest, inner), references in names.items():
+        image = _image_by_manifest(archive, manifest, tuple(dict.fromkeys(references)), inner)
+        if inner is not None and inner in chosen_in:
+            attachments = _attachments(archive, inner, chosen_in.pop(inner), has_all_platforms=not platforms)
+            image = msgspec.structs.replace(image, attachments=attachments)
+        found.append(image)
+    return tuple(found)
 
 
 def _true_index(archive: Archive, stated: Descriptor) -> Descriptor | None:
@@ -192,43 +190,29 @@ def _true_index(archive: Archive, stated: Descriptor) -> Descriptor | None:
     return msgspec.structs.replace(archive.with_true_size(stated), media_type=index.media_type)
 
 
-def _attestations(archive: Archive, index: Descriptor) -> dict[str, tuple[Descriptor, ...]]:
-    """Return the complete attestations of an index, by the digest of the manifest that they describe."""
+def _attachments(
+    archive: Archive, index: Descriptor, images: set[Digest], *, has_all_platforms: bool
+) -> tuple[StoredManifest, ...]:
+    """Return the complete manifests of an index besides its `images`. For some platforms, only their attestations."""
     inner = _parsed(archive, index)
-    attestations = {}
+    attachments: dict[Digest, StoredManifest] = {}
     for entry in inner.entries if isinstance(inner, ImageIndex) else ():
-        if ATTESTATION in entry.annotations and (blobs := _blobs_of(archive, entry)):
-            if len(blobs) > _ATTESTATIONS_MAX:
-                raise _invalid(f"{entry.descriptor.digest} has too many attestations")
-            attestations[entry.annotations.get(ATTESTATION_OF, "")] = (entry.descriptor, *blobs)
-    return attestations
-
-
-def _with_other_entries(archive: Archive, images: Sequence[FoundImage]) -> Iterator[FoundImage]:
-    """Give the first image of each index the entries that no image keeps. An image keeps one manifest of an index."""
-    by_index: dict[Descriptor | None, dict[Digest, FoundImage]] = {}
-    for image in images:
-        by_index.setdefault(image.index, {}).setdefault(image.config.digest, image)
-    for image in images:
-        members = by_index.pop(image.index, {}).values()
-        if image.index is None or not members:
-            yield image
+        digest = entry.descriptor.digest
+        if digest in images or not (has_all_platforms or entry.subject in images):
             continue
-        kept = {descriptor_of(member.manifest_body, "").digest for member in members}
-        kept |= {member.attestations[0].digest for member in members if member.attestations}
-        yield msgspec.structs.replace(image, other_entries=_other_entries(archive, image.index, kept))
-
-
-def _other_entries(archive: Archive, index: Descriptor, kept: set[Digest]) -> tuple[tuple[Descriptor, ...], ...]:
-    """Return the complete manifests of an index that are not in `kept`, each followed by its blobs."""
-    inner = _parsed(archive, index)
-    others = {}
-    for entry in inner.entries if isinstance(inner, ImageIndex) else ():
-        if entry.descriptor.digest not in kept and (blobs := _blobs_of(archive, entry)):
-            others[entry.descriptor.digest] = (entry.descriptor, *blobs)
-    if sum(map(len, others.values())) > _OTHER_BLOBS_MAX:
+        if blobs := _blobs_of(archive, entry):
+            if entry.subject is not None and len(blobs) > _ATTESTATIONS_MAX:
+                raise _invalid(f"{digest} has too many attestations")
+            manifest = _parsed(archive, entry.descriptor)
+            assert isinstance(manifest, Manifest), "it has blobs"
+            attachments[digest] = manifest.stored_as(archive.with_true_size(entry.descriptor))
+    if sum(len(manifest.blobs) for manifest in attachments.values()) > _OTHER_BLOBS_MAX:
         raise _invalid(f"the index {index.digest} has more than {_OTHER_BLOBS_MAX} blobs besides those of its images")
-    return tuple(blobs for blobs in others.values() if blobs == tuple(map(archive.with_true_size, blobs)))
+    return tuple(
+        manifest
+        for manifest in attachments.values()
+        if manifest.blobs == tuple(map(archive.with_true_size, manifest.blobs))
+    )
 
 
 def _parsed(archive: Archive, descriptor: Descriptor) -> Manifest | ImageIndex | None:
@@ -246,8 +230,8 @@ def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform
     inner = parse_manifest(archive.read(member), entry.descriptor.media_type)
     if not isinstance(inner, ImageIndex):
         raise _invalid(f"{entry.descriptor.digest} is not an image index")
-    if len(inner.entries) > _ENTRIES_MAX:
-        raise _invalid(f"the index {entry.descriptor.digest} has more than {_ENTRIES_MAX} entries")
+    if len(inner.entries) > ENTRIES_MAX:
+        raise _invalid(f"the index {entry.descriptor.digest} has more than {ENTRIES_MAX} entries")
     present = tuple(image for image in inner.entries if _is_linux_image(archive, image))
     if platforms:
         available = msgspec.structs.replace(inner, entries=present)
@@ -295,7 +279,7 @@ def _image_by_manifest(
     if not isinstance(manifest, Manifest):
         raise _invalid(f"{descriptor.digest} is not an image manifest")
     config, *blobs = (archive.with_true_size(blob) for blob in (manifest.config, *manifest.layers))
-    # An image keeps its first manifest, also for other names. In place of a false one, the engine writes its own.
+    # A manifest with a false size could not be pushed, so the engine writes its own in its place.
     is_true = config == manifest.config and blobs == list(manifest.layers)
     diff_ids = _diff_ids(archive, manifest.config.digest)
     if len(diff_ids) != len(manifest.layers):

@@ -206,8 +206,7 @@ class LinuxImageArchives:
         body = image.manifest_body or render_manifest(image.config, [layer.blob for layer in layers])
         members = [image.config.digest, *included]
         if image.index is not None:
-            members += [blob.digest for blob in (image.index, *image.attestations)]
-            members += [blob.digest for blobs in image.other_entries for blob in blobs]
+            members += [image.index.digest, *(blob.digest for other in image.attachments for blob in other.blobs)]
         manifest = descriptor_of(body, image.manifest_media_type if image.manifest_body else DOCKER_MANIFEST)
         await claim([*members, manifest.digest])
         for digest in members:
@@ -219,8 +218,7 @@ class LinuxImageArchives:
             layers=layers,
             references=image.references,
             index=image.index,
-            attestations=image.attestations,
-            other_entries=image.other_entries,
+            attachments=image.attachments,
         )
 
     async def _adopt(self, path: str, digest: Digest) -> None:

@@ -1,0 +1,120 @@
+"""Reads the names, manifests and indexes that versions up to 0.5 have recorded in the stream of an image.
+
+They become the same values that names and manifests have in their own streams today, so the log needs no rewriting. A
+name stays here until it is next changed, and a document until its image is deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Event
+from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target
+
+
+class ImageIndexed(Event, frozen=True, kw_only=True):
+    """Up to version 0.5: the image is in an index, or has a further manifest if `index` is the same as `manifest`.
+
+    Attributes:
+        manifest: The image's manifest in that index.
+        layers: The blobs that this manifest names. Without them, the image has only the blobs with which it came first.
+        attestations: The manifest of the attestations, followed by the blobs in it.
+        platform: The image's platform with the variant that this index states, if that differs from its own.
+        better_platforms: The platforms that can run the image, but have another one in the index: arm64 for arm/v7.
+        other_entries: The other manifests of a loaded index, each followed by its blobs.
+    """
+
+    NAME: ClassVar[str] = "image.indexed"
+    index: Descriptor
+    manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
+    platform: Platform | None = None
+    better_platforms: tuple[Platform, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
+
+
+class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the old events of one image say.
+
+    Attributes:
+        names: The targets of its names, and of its id if it came with a manifest.
+        documents: What came with each index or manifest, by the digest of that.
+        blobs: All blobs that those events have named.
+    """
+
+    names: Mapping[str, Target] = {}
+    documents: Mapping[Digest, Documents] = {}
+    blobs: frozenset[Digest] = frozenset()
+
+    def with_first_manifest(self, manifest: StoredManifest) -> LegacyRecords:
+        """Add the manifest with which the image came first, to which its id refers."""
+        image_id = ImageID(manifest.config.digest)
+        digest = manifest.descriptor.digest
+        return replace(self, documents={digest: Documents(manifests=(manifest,))}, blobs=frozenset({digest})).with_name(
+            image_id, image_id, digest
+        )
+
+    def with_name(self, image_id: ImageID, name: str, digest: str) -> LegacyRecords:
+        """Add a name that refers to the document with this digest, or else to the same as the image's id.
+
+        The target is pinned, because the name has run this image even if its index had a better one.
+        """
+        target_digest = Digest(digest) if digest in self.documents else self._digest_of_id(image_id)
+        target = Target(digest=target_digest, image_id=image_id, is_pinned=True)
+        return replace(self, names={**self.names, name: target})
+
+    def without_name(self, name: str) -> LegacyRecords:
+        if name not in self.names:
+            return self
+        return replace(self, names={other: target for other, target in self.names.items() if other != name})
+
+    def with_index(
+        self, event: ImageIndexed, config: Descriptor, layer_count: int, platform: Platform
+    ) -> LegacyRecords:
+        """Add an index or a further manifest of the image with this configuration, number of layers and platform."""
+        image_id = ImageID(config.digest)
+        digest = event.index.digest
+        has_blobs = len(event.layers) == layer_count
+        own = (StoredManifest(descriptor=event.manifest, config=config, layers=event.layers),) if has_blobs else ()
+        attestations = [_manifest(event.attestations)] if event.attestations else []
+        others = [_manifest(blobs) for blobs in event.other_entries]
+        entries = (
+            Entry(
+                digest=event.manifest.digest if has_blobs else self._digest_of_id(image_id),
+                platform=event.platform or platform,
+            ),
+            *(Entry(digest=Digest(""), platform=better) for better in event.better_platforms),
+            *(Entry(digest=other.descriptor.digest, subject=event.manifest.digest) for other in attestations),
+            *(Entry(digest=other.descriptor.digest) for other in others),
+        )
+        indexes = () if digest == event.manifest.digest else (StoredIndex(descriptor=event.index, entries=entries),)
+        documents = Documents(indexes=indexes, manifests=(*own, *attestations, *others))
+        records = replace(self, blobs=self.blobs | documents.blobs | {event.manifest.digest})
+        if documents.digests:
+            records = replace(records, documents={**self.documents, digest: documents})
+        for name in self.names:
+            if name.endswith(f"@{digest}"):
+                records = records.with_name(image_id, name, digest)
+        return records
+
+    def all_documents(self) -> Documents:
+        return Documents(
+            indexes=tuple(index for documents in self.documents.values() for index in documents.indexes),
+            manifests=tuple(manifest for documents in self.documents.values() for manifest in documents.manifests),
+        )
+
+    def _digest_of_id(self, image_id: ImageID) -> Digest:
+        return self.names[image_id].digest if image_id in self.names else Digest(image_id)
+
+
+def _manifest(blobs: tuple[Descriptor, ...]) -> StoredManifest:
+    descriptor, config, *layers = blobs
+    return StoredManifest(descriptor=descriptor, config=config, layers=tuple(layers))

@@ -1,0 +1,117 @@
+"""A manifest or an index in the blob store: one stream for each digest.
+
+It is recorded once, with what it names, and stays until the last image that it leads to is deleted.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, assert_never
+
+import msgspec
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.image.target import StoredIndex, StoredManifest
+
+
+class RecordManifest(Command, frozen=True, kw_only=True):
+    """Record a manifest whose blobs are all stored, unless it is recorded."""
+
+    manifest: StoredManifest
+
+    @property
+    def key(self) -> str:
+        return self.manifest.descriptor.digest
+
+
+class RecordIndex(Command, frozen=True, kw_only=True):
+    """Record a stored index, unless it is recorded with these entries."""
+
+    index: StoredIndex
+
+    @property
+    def key(self) -> str:
+        return self.index.descriptor.digest
+
+
+class ForgetManifest(Command, frozen=True, kw_only=True):
+    """Forget a manifest or an index, in the transaction that deletes its last image."""
+
+    digest: Digest
+
+    @property
+    def key(self) -> str:
+        return self.digest
+
+
+class ManifestRecorded(Event, frozen=True, kw_only=True):
+    """A manifest has arrived with all its blobs."""
+
+    NAME: ClassVar[str] = "manifest.recorded"
+    manifest: StoredManifest
+
+
+class IndexRecorded(Event, frozen=True, kw_only=True):
+    """An index has arrived with at least one of its images."""
+
+    NAME: ClassVar[str] = "manifest.index_recorded"
+    index: StoredIndex
+
+
+class ManifestForgotten(Event, frozen=True, kw_only=True):
+    """The manifest or index leads to no image any more."""
+
+    NAME: ClassVar[str] = "manifest.forgotten"
+
+
+class ManifestState(msgspec.Struct, frozen=True, kw_only=True):
+    """A manifest or an index; neither if the digest is not recorded."""
+
+    manifest: StoredManifest | None = None
+    index: StoredIndex | None = None
+
+    @property
+    def blobs(self) -> frozenset[Digest]:
+        """The blobs that this stream keeps in the store."""
+        descriptors = (self.index.descriptor,) if self.index else self.manifest.blobs if self.manifest else ()
+        return frozenset(descriptor.digest for descriptor in descriptors)
+
+
+ABSENT = ManifestState()
+
+
+def evolve(_state: ManifestState, event: ManifestRecorded | IndexRecorded | ManifestForgotten) -> ManifestState:
+    match event:
+        case ManifestRecorded():
+            return ManifestState(manifest=event.manifest)
+        case IndexRecorded():
+            return ManifestState(index=event.index)
+        case ManifestForgotten():
+            return ABSENT
+        case _:
+            assert_never(event)
+
+
+def decide(state: ManifestState, command: RecordManifest | RecordIndex | ForgetManifest) -> tuple[Event, ...]:
+    match command:
+        case RecordManifest():
+            return (ManifestRecorded(manifest=command.manifest),) if state == ABSENT else ()
+        case RecordIndex():
+            index = command.index if state.index is None else state.index.with_entries_of(command.index)
+            return () if index == state.index else (IndexRecorded(index=index),)
+        case ForgetManifest():
+            return () if state == ABSENT else (ManifestForgotten(),)
+        case _:
+            assert_never(command)
+
+
+DECIDER: Decider[ManifestState] = Decider(
+    name="manifest",
+    initial=lambda _key: ABSENT,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state == ABSENT,
+    commands=(RecordManifest, RecordIndex, ForgetManifest),
+    events=(ManifestRecorded, IndexRecorded, ManifestForgotten),
+    endings=(ManifestForgotten,),
+)

@@ -1,0 +1,71 @@
+"""The name of an image: one stream for each tag and repository digest, which holds the name's target.
+
+Keys are canonical references, such as `docker.io/library/alpine:latest`. An image's id is a key too: it holds the
+target that the image keeps while it has no name. planning/image/names.py composes all changes.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.image.target import Target
+
+
+class ImageNameCommand(Command, frozen=True, kw_only=True):
+    name: str
+
+    @property
+    def key(self) -> str:
+        return self.name
+
+
+class SetImageName(ImageNameCommand, frozen=True, kw_only=True):
+    """Create a name, or give it another target."""
+
+    target: Target
+
+
+class RemoveImageName(ImageNameCommand, frozen=True, kw_only=True):
+    """Remove a name, if it exists."""
+
+
+class ImageNameSet(Event, frozen=True, kw_only=True):
+    """The name refers to this target from now on."""
+
+    NAME: ClassVar[str] = "image_name.set"
+    target: Target
+
+
+class ImageNameRemoved(Event, frozen=True, kw_only=True):
+    """The name no longer exists."""
+
+    NAME: ClassVar[str] = "image_name.removed"
+
+
+class ImageNameState(msgspec.Struct, frozen=True, kw_only=True):
+    target: Target | None = None
+
+
+def evolve(_state: ImageNameState, event: ImageNameSet | ImageNameRemoved) -> ImageNameState:
+    return ImageNameState(target=event.target if isinstance(event, ImageNameSet) else None)
+
+
+def decide(state: ImageNameState, command: SetImageName | RemoveImageName) -> tuple[Event, ...]:
+    if isinstance(command, SetImageName):
+        return () if state.target == command.target else (ImageNameSet(target=command.target),)
+    return () if state.target is None else (ImageNameRemoved(),)
+
+
+DECIDER: Decider[ImageNameState] = Decider(
+    name="image_name",
+    initial=lambda _key: ImageNameState(),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.target is None,
+    commands=(SetImageName, RemoveImageName),
+    events=(ImageNameSet, ImageNameRemoved),
+    endings=(ImageNameRemoved,),
+)

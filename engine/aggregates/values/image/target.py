@@ -1,0 +1,93 @@
+"""What the name of an image refers to: an index, a manifest, or the configuration of an image that has no manifest.
+
+All references point down, by digest: from a name to an index, from an index to manifests, and from a manifest to a
+configuration and layers. Source of the idea: containerd core/images/image.go.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one name refers to.
+
+    Attributes:
+        digest: The digest of an index, a manifest or a configuration.
+        image_id: The image with which the name came. It is chosen among images that fit the host equally well.
+        is_pinned: That image is chosen even if the index has a better one here, as for a tag that was given to an id.
+        without: The images that `docker rmi --platform` has taken from this name, and that other names still have.
+    """
+
+    digest: Digest
+    image_id: ImageID
+    is_pinned: bool = False
+    without: tuple[ImageID, ...] = ()
+
+
+def image_alone(image_id: ImageID) -> Target:
+    """Return the target of an image without any manifest. A push or a save writes one for it."""
+    return Target(digest=Digest(image_id), image_id=image_id)
+
+
+class StoredManifest(msgspec.Struct, frozen=True, kw_only=True):
+    """A manifest that is in the blob store with all its blobs. It describes an image, attestations or an artifact."""
+
+    descriptor: Descriptor
+    config: Descriptor
+    layers: tuple[Descriptor, ...]
+
+    @property
+    def blobs(self) -> tuple[Descriptor, ...]:
+        """The manifest itself, and all that it names."""
+        return (self.descriptor, self.config, *self.layers)
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A manifest that an index lists, and that need not be here.
+
+    Attributes:
+        platform: The platform that the index states, if any.
+        subject: For attestations, the digest of the manifest that they describe. None for all other entries.
+    """
+
+    digest: Digest
+    platform: Platform | None = None
+    subject: Digest | None = None
+
+
+class StoredIndex(msgspec.Struct, frozen=True, kw_only=True):
+    """An index that is in the blob store."""
+
+    descriptor: Descriptor
+    entries: tuple[Entry, ...]
+
+    def with_entries_of(self, other: StoredIndex) -> StoredIndex:
+        """Combine two records of the same index. Version 0.5 has recorded only the entries of its local images."""
+        known = set(self.entries)
+        return replace(self, entries=(*self.entries, *(entry for entry in other.entries if entry not in known)))
+
+
+class Documents(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Some indexes and manifests."""
+
+    indexes: tuple[StoredIndex, ...] = ()
+    manifests: tuple[StoredManifest, ...] = ()
+
+    @property
+    def digests(self) -> tuple[Digest, ...]:
+        """The digests of the indexes, followed by those of the manifests."""
+        return (*(index.descriptor.digest for index in self.indexes), *(m.descriptor.digest for m in self.manifests))
+
+    @property
+    def blobs(self) -> frozenset[Digest]:
+        """The documents themselves, and the configurations and layers of the manifests."""
+        return frozenset(self.digests).union(blob.digest for manifest in self.manifests for blob in manifest.blobs)
+
+
+NO_DOCUMENTS = Documents()

@@ -1,0 +1,160 @@
+"""Names refer to targets: what a pull brings for an index, and what a removal leaves to other names."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from engine.aggregates.values.image.descriptor import OCI_INDEX
+from engine.config.daemon import DaemonConfig
+from engine.reactors.image import attestations
+from tests.support.images import OTHER_PLATFORM, TestImage, digest, image_of
+from tests.support.parts.transfers import REPOSITORY, pull, push
+from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
+from tests.unit.reactors.image.test_indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi
+
+pytestmark = pytest.mark.root
+
+
+def attestation_of(image: TestImage) -> TestImage:
+    return image_of(json.dumps({"subject": image.image_id}).encode(), compress="", oci=True)
+
+
+ATTESTATIONS = {image.image_id: attestation_of(image) for image in (NATIVE, FOREIGN)}
+NATIVE_ATTESTATION = ATTESTATIONS[NATIVE.image_id]
+STATEMENT = json.loads(NATIVE_ATTESTATION.manifest)["layers"][0]["digest"]
+
+
+def attested_index(registry: MemoryRegistry) -> str:
+    """Publish `multi` as buildx does, with an attestation for each platform. Return the digest of the index."""
+    index = json.loads(registry.manifests[f"{NAME}:{multi(registry)}"][1])
+    for image in (NATIVE, FOREIGN):
+        attestation = ATTESTATIONS[image.image_id]
+        index["manifests"].append(
+            {
+                "mediaType": attestation.media_type,
+                "digest": registry.push(NAME, "attestation", attestation),
+                "size": len(attestation.manifest),
+                "platform": {"os": "unknown", "architecture": "unknown"},
+                "annotations": {
+                    "vnd.docker.reference.type": "attestation-manifest",
+                    "vnd.docker.reference.digest": digest(image.manifest),
+                },
+            }
+        )
+    body = json.dumps(index).encode()
+    for key in ("latest", digest(body)):
+        registry.manifests[f"{NAME}:{key}"] = (OCI_INDEX, body)
+    return digest(body)
+
+
+async def available(engine: TestEngine, name: str = "multi") -> list[bool]:
+    _, inspected = await engine.ask("GET", f"/images/{name}/json?manifests=1")
+    return [manifest["Available"] for manifest in inspected["Manifests"]]
+
+
+async def is_empty(engine: TestEngine) -> bool:
+    inventory = await engine.storage.layers.inventory()
+    return not (inventory.blobs or inventory.layers or any(map(len, engine.store.views.images.parts.values())))
+
+
+async def test_an_index_with_attestations_is_pushed_whole_after_all_platforms_were_pulled(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = attested_index(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi"))
+        assert await available(engine) == [True, False, True, False]
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == index
+        for image in (NATIVE, FOREIGN, *ATTESTATIONS.values()):
+            assert f"{REPOSITORY}:{digest(image.manifest)}" in registry.manifests
+            assert registry.holdings[REPOSITORY] >= image.blobs.keys()
+        for name in ("multi", REPOSITORY):
+            await engine.ask("DELETE", f"/images/{name}")
+        assert await is_empty(engine)
+
+
+@pytest.mark.parametrize("fault", ["none", "missing", "damaged", "too large"])
+async def test_a_bad_attestation_is_left_out_and_a_second_pull_downloads_nothing(
+    tmp_path: Path, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry = MemoryRegistry()
+    attested_index(registry)
+    if fault == "missing":
+        del registry.manifests[f"{NAME}:{digest(NATIVE_ATTESTATION.manifest)}"]
+    elif fault == "damaged":
+        registry.blobs[STATEMENT] = registry.blobs[STATEMENT].upper()
+    elif fault == "too large":
+        monkeypatch.setattr(attestations, "BYTES_MAX", 100)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        statuses = [line["status"] for line in await engine.lines("POST", pull("multi"))]
+        assert "Downloaded newer image" in statuses[-1]
+        assert any("is left out" in status for status in statuses) == (fault != "none")
+        assert await available(engine) == [True, False, fault == "none", False]
+        with patch.object(registry, "manifest") as manifest, patch.object(registry, "blob") as blob:
+            assert "up to date" in (await engine.lines("POST", pull("multi")))[-1]["status"]
+        assert not (manifest.called or blob.called)
+        await engine.ask("DELETE", "/images/multi")
+        await engine.ask("POST", "/images/prune")
+        assert await is_empty(engine)
+
+
+async def test_an_image_gets_its_attestations_in_a_later_pull(tmp_path: Path) -> None:
+    """The classic store pulls none, like version 0.5."""
+    registry = MemoryRegistry()
+    attested_index(registry)
+    classic = DaemonConfig(data_root=str(tmp_path), features={"containerd-snapshotter": False})
+    async with running_engine(tmp_path, registry_port=registry, config=classic) as engine:
+        await engine.lines("POST", pull("multi"))
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        assert await available(engine) == [True, False, False, False]
+        assert "up to date" in (await engine.lines("POST", pull("multi")))[-1]["status"]
+        assert await available(engine) == [True, False, True, False]
+
+
+async def test_the_id_of_another_platform_is_removed_only_by_force_and_with_its_names(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.ask("POST", "/images/multi/tag?repo=second")
+        status, refusal = await engine.ask("DELETE", f"/images/{FOREIGN.image_id}")
+        assert (status, f"--platform {OTHER_PLATFORM} multi:latest" in refusal["message"]) == (409, True)
+        assert await available(engine) == [True, True]
+        _, records = await engine.ask("DELETE", f"/images/{FOREIGN.image_id}?force=1")
+        assert {"multi:latest", "second:latest"} <= {record.get("Untagged") for record in records}
+        assert await is_empty(engine)
+
+
+async def test_a_platform_that_is_removed_from_one_name_stays_with_the_others(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        assert (await engine.ask("DELETE", f"/images/multi?force=1&platforms={FOREIGN_QUERY}"))[0] == 200
+        assert (await available(engine), await available(engine, REPOSITORY)) == ([True, False], [True, True])
+        assert (await push(engine))[-1]["aux"]["Digest"] == index
+        _, records = await engine.ask("DELETE", f"/images/{REPOSITORY}")
+        assert {"Deleted": FOREIGN.image_id} in records
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
+        assert await available(engine) == [True, True]
+
+
+async def test_an_image_that_has_lost_its_last_name_pushes_the_same_digest(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    registry.push("docker.io/library/other", "latest", image_of(oci=True))
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.lines("POST", pull("other"))
+        await engine.ask("DELETE", f"/images/multi@{index}")
+        await engine.ask("POST", "/images/other/tag?repo=multi")
+        assert {NATIVE.image_id, FOREIGN.image_id} < {row["Id"] for row in await listed(engine)}
+        await engine.ask("POST", f"/images/{FOREIGN.image_id}/tag?repo={REPOSITORY}")
+        assert (await engine.ask("GET", f"/images/{REPOSITORY}/json"))[1]["Id"] == FOREIGN.image_id
+        assert (await push(engine))[-1]["aux"]["Digest"] == index
