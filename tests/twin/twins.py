@@ -233,6 +233,7 @@ def running_twins(
     *,
     in_swarm: bool = False,
     flags: Sequence[str] = (),
+    engine_flags: Sequence[str] = (),
     enter_hosts: tuple[Sequence[str], Sequence[str]] = ((), ()),
 ) -> Iterator[Twins]:
     """Run both daemons during the block.
@@ -241,11 +242,12 @@ def running_twins(
         storage_driver: With `overlayfs`, dockerd uses the containerd image store.
         in_swarm: Make each daemon a swarm of one node. dockerd then runs without live-restore.
         flags: Further options for both.
+        engine_flags: Further options that only the engine gets.
         enter_hosts: `Daemon.enter_host` of dockerd and of the engine.
     """
     program = find_peer()
     with contextlib.ExitStack() as stack:
-        ishmael = stack.enter_context(running_engine(*flags, enter_host=enter_hosts[1]))
+        ishmael = stack.enter_context(running_engine(*flags, *engine_flags, enter_host=enter_hosts[1]))
         namespace = f"{ishmael.name}-d"
         add_namespace(namespace)
         stack.callback(subprocess.run, ["ip", "netns", "delete", namespace], check=True)

@@ -1,0 +1,1 @@
+"""Names, indexes and platforms of images, beside dockerd's containerd store and across an upgrade."""

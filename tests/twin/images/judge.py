@@ -1,0 +1,305 @@
+"""Gives both daemons the commands of a history, and compares what their names have.
+
+A pattern cannot work out from a history whether two names share an id or content. So the judge finds such conditions,
+and puts them into the topic, in brackets, after the document of the catalog to which the name refers:
+
+    images.Remove[pair][shared id].status          the outcome of a command
+    images.names.a:1                               whether a name exists
+    images.names.a:1[pair].manifests.other-1       whether it has a manifest; the value says why (origins.py)
+    images.names.a:1[pair].linux/arm64             its image for a platform
+
+Topics with the key OBJECTS compare the engine with itself, and no pattern can accept their differences. The expected
+value is then shown as dockerd's.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, TypeVar
+
+from tests.support.engine import Daemon
+from tests.twin.differences import ABSENT, OBJECTS
+from tests.twin.images.catalog import HOST, HOSTILE, OLDER_VARIANTS, PLATFORMS, Catalog, children
+from tests.twin.images.client import DEFAULT, OK, ImageClient, Outcome
+from tests.twin.images.commands import (
+    Build,
+    By,
+    Command,
+    Commit,
+    Load,
+    Pull,
+    Push,
+    Removal,
+    Remove,
+    Rescue,
+    Run,
+    Save,
+    Tag,
+    Undone,
+    reference,
+)
+from tests.twin.images.names import Name, observe_names
+from tests.twin.images.origins import Origins
+from tests.twin.images.registry import ADDRESS, Registry
+from tests.twin.twins import DivergedError, Twins
+
+T = TypeVar("T")
+SHARED_ID, UNLISTED = "shared id", "unlisted platform"
+_WithName = Tag | Rescue | Build | Commit | Run | Save | Push | Remove
+_IDS: tuple[By, ...] = ("id", "platform id")
+_HISTORY_NUMBERS = itertools.count()
+
+
+def _existence(name: Name | None) -> str:
+    if name is None:
+        return ABSENT
+    return "with images" if name.images else "without images"
+
+
+class Judge:
+    """One history, which begins with two empty daemons."""
+
+    def __init__(self, twins: Twins, registries: Mapping[Daemon, Registry]) -> None:
+        self._twins = twins
+        self._catalog = Catalog(f"history {next(_HISTORY_NUMBERS)}")
+        self._clients = {daemon: ImageClient(daemon, registries[daemon], self._catalog) for daemon in registries}
+        self._docker, self._ishmael = self._clients[twins.docker], self._clients[twins.ishmael]
+        self._origins = Origins(self._catalog)
+        self._dockers: dict[str, Name] = {}
+        self._ishmaels: dict[str, Name] = {}
+        self._both(lambda client: client.prune(everything=True))
+        twins.clear()
+        twins.forget_removals()
+
+    def names(self) -> dict[str, Collection[str]]:
+        """Return the names that exist, each with its platforms."""
+        return {name: state.images for name, state in self._dockers.items()}
+
+    def play(self, history: Iterable[Command]) -> None:
+        """Compare each command, and at the end what each name saves and pushes.
+
+        Raises:
+            DivergedError: An accepted difference has ended the history.
+            AssertionError: A difference is not on the list.
+        """
+        for command in history:
+            self._do(command)
+        self._dockers, self._ishmaels = {}, {}
+        self._observe()
+        self._compare_names(())
+        for name in self.names():
+            self._do(Save(name))
+            self._do(Push(name))
+
+    def _both(self, action: Callable[[ImageClient], T]) -> tuple[T, T]:
+        return self._twins.both(lambda daemon: action(self._clients[daemon]))
+
+    def _do(self, command: Command) -> None:
+        self._twins.history.append(repr(command))
+        self._twins.counts["commands"] += 1
+        if isinstance(command, Undone):
+            self._check_undo(command)
+            return
+        conditions = self._conditions(command)
+        docker, ishmael = self._both(command.apply)
+        topic = f"images.{type(command).__name__}" + "".join(f"[{condition}]" for condition in conditions)
+        if isinstance(command, Push | Save | Run):
+            self._compare_outcomes(topic, docker, ishmael)
+        else:
+            self._compare_change(command, topic, docker, ishmael)
+        if not isinstance(command, Save | Run):
+            self._check_rows()
+
+    def _compare_change(self, command: Command, topic: str, docker: Outcome, ishmael: Outcome) -> None:
+        """Compare the outcomes of a command that may have changed names, and then the names."""
+        if isinstance(command, Pull) and docker["status"] == OK:
+            self._complete_dockers_pull(command)
+        before = self._ishmaels
+        self._observe()
+        self._origins.note(command if docker["status"] == OK else None, self._dockers)
+        has_shared_id = f"[{SHARED_ID}]" in topic
+        if isinstance(command, Removal):
+            self._check_removal(command, before)
+        elif isinstance(command, Tag | Rescue) and has_shared_id and ishmael["status"] == OK:
+            self._check_image_alone(command, before)
+        self._compare_outcomes(topic, docker, ishmael)
+        is_excused = has_shared_id or (docker["status"] == OK) != (ishmael["status"] == OK)
+        self._compare_names(self._names_changed_by(command, before) if is_excused else ())
+
+    def _observe(self) -> None:
+        known = {self._docker: self._dockers, self._ishmael: self._ishmaels}
+        self._dockers, self._ishmaels = self._both(
+            lambda client: observe_names(client, known[client], is_peer=client is self._docker)
+        )
+
+    # -- beside dockerd ------------------------------------------------------------------------------------------------
+
+    def _complete_dockers_pull(self, pull: Pull) -> None:
+        """Give dockerd the layers that it has not fetched because it had unpacked them already.
+
+        It could not save or push such an image, which says nothing about the engine.
+        """
+        manifest = self._catalog.manifests(pull.document, pull.platform or HOST)[:1]
+        if manifest and manifest[0] not in self._docker.available(pull.name):
+            self._docker.load({"layers:1": manifest[0]})
+            self._docker.remove("layers:1")
+            self._twins.counts["pulls of dockerd that lacked layers"] += 1
+
+    def _conditions(self, command: Command) -> list[str]:
+        """Return the facts about a command that patterns can depend on."""
+        if isinstance(command, Pull):
+            return [command.document]
+        if isinstance(command, Load):
+            return list(command.documents.values())
+        if not isinstance(command, _WithName) or command.name not in self._dockers:
+            return []
+        document = self._dockers[command.name].document
+        conditions = [document]
+        if self._has_shared_id(command):
+            conditions.append(SHARED_ID)
+        if self._is_unlisted(document, getattr(command, "platform", DEFAULT)):
+            conditions.append(UNLISTED)
+        return conditions
+
+    def _has_shared_id(self, command: _WithName) -> bool:
+        """Whether the command uses an id that stands for other names, or for less, than in dockerd."""
+        by = "id" if isinstance(command, Rescue) else getattr(command, "by", "name")
+        if by not in ("id", "platform id"):
+            return False
+        image_id, target = reference(self._ishmael, command.name, by), self._dockers[command.name].id
+        others = [name for name in self._ishmaels if self._dockers[name].id != target]
+        if isinstance(command, Rescue):  # An image that has lost its name may be a platform of another one.
+            return any(image_id == reference(self._ishmael, name, by) for name in others for by in _IDS)
+        return by == "platform id" or any(self._ishmaels[name].id == image_id for name in others)
+
+    def _is_unlisted(self, document: str, platform: str) -> bool:
+        """Whether a platform can run older variants, and the document has no entry for it."""
+        return platform in OLDER_VARIANTS and not self._catalog.lists(document, platform)
+
+    def _names_changed_by(self, command: Command, before: Mapping[str, Name]) -> Collection[str]:
+        """Return the names that a command may give or remove."""
+        match command:
+            case Pull():
+                return [command.name]
+            case Load():
+                return command.documents
+            case Tag() | Rescue() | Build() | Commit():
+                return [command.new_name]
+            case _:
+                return [name for name in before if name not in self._dockers or name not in self._ishmaels]
+
+    def _compare_outcomes(self, topic: str, docker: Outcome, ishmael: Outcome) -> None:
+        """Compare what both have done. Why both have refused does not matter."""
+        if docker["status"] == ishmael["status"] == OK:
+            self._twins.compare(topic, docker, ishmael)
+        elif OK in (docker["status"], ishmael["status"]):
+            self._twins.compare(topic, {"status": docker["status"]}, {"status": ishmael["status"]})
+        else:
+            self._twins.counts["commands that both refused"] += 1
+
+    def _compare_names(self, excused: Collection[str]) -> None:
+        """Compare all names. Go on without those that have other content after an accepted difference.
+
+        Args:
+            excused: Those for which the command has had another outcome, which was accepted.
+        """
+        different = []
+        for name in sorted({*self._dockers, *self._ishmaels}):
+            docker, ishmael = self._dockers.get(name), self._ishmaels.get(name)
+            if name in excused:
+                is_same = docker and ishmael and docker.manifests == ishmael.manifests
+            else:
+                is_same = self._compare_name(name, docker, ishmael)
+            if not is_same:
+                different.append(name)
+        if different:
+            self._twins.history.append(f"# The judge removes {', '.join(different)}.")
+            self._twins.counts["names removed after a difference"] += len(different)
+            self._both(lambda client: [client.remove(name, force=True) for name in different])
+            self._observe()
+            self._expect("rmi", {"left": []}, {"left": [name for name in different if name in self._ishmaels]})
+            self._compare_names(())
+
+    def _compare_name(self, name: str, docker: Name | None, ishmael: Name | None) -> bool:
+        """Compare what a name has. Return whether the history can go on with it."""
+        if docker is None or ishmael is None:
+            self._twins.compare(f"images.names.{name}", _existence(docker), _existence(ishmael))
+            return False
+        topic = f"images.names.{name}[{docker.document}]"
+        manifests = [
+            {manifest: self._origins.of(manifest, docker.document) for manifest in state.manifests}
+            for state in (docker, ishmael)
+        ]
+        self._twins.compare(f"{topic}.manifests", *manifests)
+        if docker.manifests != ishmael.manifests:
+            return False
+        is_same = True
+        for platform in PLATFORMS:
+            condition = f"[{UNLISTED}]" if self._is_unlisted(docker.document, platform) else ""
+            dockers, ishmaels = (state.images.get(platform, ABSENT) for state in (docker, ishmael))
+            self._twins.compare(f"{topic}.{platform}{condition}", dockers, ishmaels)
+            is_same = is_same and (dockers == ishmaels or bool(condition))
+        return is_same or docker.document in HOSTILE  # A stranger's name stays, to show what it does to the others.
+
+    # -- the engine alone ----------------------------------------------------------------------------------------------
+
+    def _expect(self, topic: str, expected: object, found: object) -> None:
+        self._twins.compare(f"images.{topic}", {OBJECTS: expected}, {OBJECTS: found})
+        if expected != found:  # Only a survey gets here.
+            raise DivergedError(topic)
+
+    def _check_removal(self, command: Removal, before: Mapping[str, Name]) -> None:
+        """Check that the names that remain have lost nothing, and that an id has taken only its own names along.
+
+        A platform is removed from an index, and so from all names that refer to that very index.
+        """
+        spared = [name for name in before if name in self._ishmaels]
+        if isinstance(command, Remove) and command.name in before:
+            given = before[command.name]
+            if command.platform:
+                spared = [name for name in before if before[name].target != given.target]
+            elif command.by == "id":
+                spared = [name for name in before if name in spared or before[name].id != given.id]
+        after = {name: self._ishmaels[name].saved for name in spared if name in self._ishmaels}
+        self._expect("spared", {name: before[name].saved for name in spared}, after)
+
+    def _check_image_alone(self, command: Tag | Rescue, before: Mapping[str, Name]) -> None:
+        """Check that a shared id has brought no image that its name did not have."""
+        images = set(self._ishmaels[command.new_name].images.values())
+        further = sorted(images - set(before[command.name].images.values()))
+        self._expect("shared id", {"further images": []}, {"further images": further})
+
+    def _check_undo(self, command: Undone) -> None:
+        def observe() -> dict[str, Any]:
+            client = self._ishmael
+            names = {name: {"images": client.images(name), "save": client.save(name)} for name in client.ids()}
+            for name in names if command.after_push else ():
+                names[name]["push"] = client.push(name)
+            return names
+
+        before = observe()
+        outcome = command.apply(self._ishmael)
+        self._expect("undo", {"status": OK, **before}, outcome | observe())
+
+    def _check_rows(self) -> None:
+        """Check that no platform of a name is listed as nameless, and that digests lead to what a registry has."""
+        client = self._ishmael
+        rows = client.rows()
+        if nameless := {row["Id"] for row in rows if not row["RepoTags"] and not row["RepoDigests"]}:
+            images = {f"{name} {each}": client.inspect(name, each) for name in self._ishmaels for each in PLATFORMS}
+            listed = [place for place, image in images.items() if image and image["Id"] in nameless]
+            self._twins.compare("images.nameless", {OBJECTS: {"platforms": []}}, {OBJECTS: {"platforms": listed}})
+        for name in (name.removeprefix(f"{ADDRESS}/") for row in rows for name in row["RepoDigests"] or ()):
+            image = client.inspect(name)
+            is_in_registry = image is not None and image["Id"] in self._configurations(name.partition("@")[2])
+            self._expect("digests", {name: "its image"}, {name: "its image" if is_in_registry else "another image"})
+
+    def _configurations(self, document_digest: str) -> list[str]:
+        """Return the ids of the images that the engine's registry has under a digest."""
+        blob = self._ishmael.registry.content.blobs.get(document_digest)
+        document = json.loads(blob) if blob else {"manifests": []}
+        if "manifests" not in document:
+            return [document["config"]["digest"]]
+        return [image_id for entry in children(document) for image_id in self._configurations(entry["digest"])]

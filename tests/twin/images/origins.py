@@ -1,0 +1,51 @@
+"""Says why a name has a manifest. dockerd's store gives an index all content that it has, however that came."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from tests.twin.images.catalog import HOST, Catalog
+from tests.twin.images.commands import Command, Load, Pull, Remove
+from tests.twin.images.names import Name
+
+
+class Origins:
+    """Knows the manifests that commands have brought for each document, since a name has referred to it."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._documents: Mapping[str, str] = {}
+        self._brought: dict[str, set[str]] = {}
+        self._removed: dict[str, set[str]] = {}
+
+    def note(self, command: Command | None, names: Mapping[str, Name]) -> None:
+        """Take note of a command, or None for one that has failed, and of the names that exist after it."""
+        self._removed = {}
+        match command:
+            case Pull():
+                self._bring(command.document, command.platform or HOST)
+            case Load():
+                for document in command.documents.values():
+                    self._bring(document, command.platform or None)
+            case Remove() if command.platform:
+                document = self._documents[command.name]
+                image = self._catalog.manifests(document, command.platform)[0].partition(".")[0]
+                removed = {each for each in self._catalog.manifests(document) if each.partition(".")[0] == image}
+                self._removed = {document: removed}
+                self._brought[document] = self._brought.get(document, set()) - removed
+        self._documents = {name: state.document for name, state in names.items()}
+        for document in self._brought.keys() - self._documents.values():
+            del self._brought[document]
+
+    def _bring(self, document: str, platform: str | None) -> None:
+        self._brought.setdefault(document, set()).update(self._catalog.manifests(document, platform))
+
+    def of(self, manifest: str, document: str) -> str:
+        """Return why a name that refers to the document has the manifest."""
+        if manifest in self._removed.get(document, ()):
+            return "just removed"
+        if not self._catalog.entries(document) or manifest not in self._catalog.manifests(document):
+            return "its own"
+        if manifest in self._brought.get(document, ()):
+            return "its own"
+        return "of another name" if any(manifest in brought for brought in self._brought.values()) else "left over"

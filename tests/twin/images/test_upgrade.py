@@ -1,0 +1,100 @@
+"""After an upgrade, every name runs the same images as before, and saves and pushes at least the same manifests.
+
+The last release fills a data root with a random history. It then shows what the names have, also after `docker undo` of
+each removal. This checkout must show the same with a copy of that data root.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.upgrades.releases import FORMER
+from tests.sampling import SEED, only_in_trial, sample_size
+from tests.support.engine import ROOT, Engine
+from tests.twin.differences import ABSENT, Difference, differences
+from tests.twin.images.catalog import PLATFORMS, Catalog
+from tests.twin.images.client import DEFAULT, OK, ImageClient, Outcome
+from tests.twin.images.histories import RandomHistory
+from tests.twin.images.registry import registry_for
+
+pytestmark = [pytest.mark.root, only_in_trial("upgrade")]
+
+
+def _as_keys(outcome: Outcome) -> dict[str, object]:
+    """Return a key for each manifest that was saved or pushed, so that further ones are no loss."""
+    if outcome["status"] != OK:
+        return {}
+    keys = [*outcome["manifests"], *([] if outcome["top"] in outcome["manifests"] else [outcome["top"]])]
+    return dict.fromkeys(keys, "sent")
+
+
+def _holdings(client: ImageClient) -> dict[str, Any]:
+    """Return what each name runs, saves and pushes, for each platform and without one."""
+    holdings: dict[str, Any] = {}
+    for name, image_id in client.ids().items():
+        images = client.images(name)
+        platforms = [DEFAULT, *(platform for platform in PLATFORMS if platform in images)]
+        holdings[name] = {"id": image_id, "images": images}
+        for platform in platforms:
+            holdings[name][platform or "default"] = {
+                "run": client.run(name, platform).get("image", ABSENT),
+                "save": _as_keys(client.save(name, platform)),
+                "push": _as_keys(client.push(name, platform)),
+            }
+    return holdings
+
+
+def _observe(client: ImageClient) -> dict[str, Any]:
+    """Return the holdings at the start, and after each removed image has been restored, the newest first."""
+    removed = [row for removal in client.daemon.json("/undo") for row in removal["Objects"] if row["Type"] == "image"]
+    observed = {"start": _holdings(client)}
+    for image_id in dict.fromkeys(row["ID"] for row in removed):
+        if client.daemon.request("POST", f"/undo/restore?type=image&replace=1&name={image_id}")[0] == 200:
+            observed[f"undo of {image_id}"] = _holdings(client)
+    return observed
+
+
+def _losses(before: dict[str, Any], after: dict[str, Any]) -> list[Difference]:
+    return [difference for difference in differences("names", before, after) if difference.docker != ABSENT]
+
+
+@contextlib.contextmanager
+def _restored_afterwards(engine: Engine, client: ImageClient) -> Iterator[None]:
+    """Take back what the block does to the data root and the registry. The engine is stopped afterwards."""
+    engine.stop()
+    backup, content = engine.root / "backup", copy.deepcopy(client.registry.content)
+    subprocess.run(["cp", "-a", engine.data_root, backup], check=True)
+    engine.start()
+    yield
+    engine.stop()
+    engine.data_root.rename(engine.root / "used")
+    backup.rename(engine.data_root)
+    client.registry.content = content
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + sample_size(50)))
+def test_a_random_data_root_keeps_what_its_names_have(seed: int, undo_on_any_disk: str) -> None:
+    assert FORMER, "ISHMAEL_FORMER must name the source tree of the last release"
+    with contextlib.closing(Engine(undo_on_any_disk)) as engine, registry_for(engine) as registry:
+        engine.source = Path(FORMER).resolve()
+        engine.start()
+        client = ImageClient(engine, registry, Catalog("upgrade"))
+        history = RandomHistory(seed, lambda: {name: client.images(name) for name in client.ids()}, has_undo=False)
+        for command in itertools.chain(history, history.last_removal()):
+            command.apply(client)
+        with _restored_afterwards(engine, client):
+            before = _observe(client)
+        engine.source = ROOT
+        engine.start()
+        losses = _losses(before, _observe(client))
+    print(f"{len(history.commands)} commands, {len(before['start'])} names, {len(before) - 1} undos")
+    report = [f"{loss.at}\n    before: {loss.docker}\n    after: {loss.ishmael}" for loss in losses]
+    assert not losses, "\n".join([*report, "after:", *map(repr, history.commands)])
