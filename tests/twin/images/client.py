@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 import json
+import re
 import tarfile
 from collections.abc import Mapping
 from typing import Any
@@ -96,6 +97,11 @@ class ImageClient:
         manifests = self.daemon.json(f"/images/{full_name(name)}/json?manifests=1")["Manifests"]
         return sorted(self.catalog.labels[manifest["ID"]] for manifest in manifests if manifest["Available"])
 
+    def attesters(self, name: str) -> list[str]:
+        """Return the indexes of the catalog whose attestations the daemon shows for a name."""
+        _, body = self._send("GET", f"/images/{full_name(name)}/attestations", statement=1)
+        return sorted(set(re.findall(r'"builder": ?\{"id": ?"([^"]+)"', body.decode())))
+
     # -- commands ------------------------------------------------------------------------------------------------------
 
     def publish(self, name: str, document: str) -> None:
@@ -156,7 +162,10 @@ class ImageClient:
         status, body = self._send("GET", "/images/get", names=full_name(name), platform=_platform_json(platform))
         if status != 200:
             return _outcome(status, body)
-        files = _files(body)
+        try:
+            files = _files(body)
+        except tarfile.ReadError as error:
+            return {"status": f"500 the archive is damaged: {error}"}
         blobs = {digest(content): content for path, content in files.items() if path.startswith("blobs/")}
         entries = json.loads(files["index.json"])["manifests"] or []
         referrers = [entry for entry in entries if "io.containerd.manifest.subject" in entry.get("annotations", {})]
@@ -199,6 +208,8 @@ class ImageClient:
         if "manifests" in document:
             return "new index"
         config, *layers = (child["digest"] for child in children(document))
+        if not blobs.keys() >= {config, *layers}:
+            return "new manifest without its blobs"
         settings = json.loads(blobs[config])
         platform = "/".join(filter(None, map(settings.get, ("os", "architecture", "variant"))))
         platform = V7 if platform == "linux/arm" else platform

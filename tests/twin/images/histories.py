@@ -29,7 +29,17 @@ from tests.twin.images.commands import (
 
 LENGTH = 14
 NAMES = ("a:1", "a:2", "b:1", "c:1")
-_FORMS: tuple[By, ...] = ("name", "name", "name", "id", "id", "digest")
+_FORMS: tuple[By, ...] = ("name", "name", "id", "digest")
+_RELATIVES = (
+    ("attested", "attested.again"),
+    ("attested", "pair"),
+    ("pair", "pair.zstd"),
+    ("pair", "pair.next"),
+    ("variants", "v6"),
+    ("variants", "foreign"),
+    ("host-1", "host-1.zstd"),
+)
+"""Documents that share an image in an everyday way. Each history has two such."""
 _OFFERED = {"variants": (DEFAULT, OTHER, V7, V6), "foreign": (OTHER, V7), "other-1": (OTHER,), "v6": (V7,)}
 """The platforms with which a document is pulled, if they are not that of the host and OTHER."""
 
@@ -53,8 +63,7 @@ class RandomHistory:
         self._has_undo = has_undo
         self.commands: list[Command] = []
         # With few documents, they meet again under other names and with other platforms.
-        self._documents = [*self._random.sample(INDEXES[:4], 1), *self._random.sample(INDEXES, 2)]
-        self._documents.append(self._random.choice(MANIFESTS))
+        self._documents = [*self._random.choice(_RELATIVES), *map(self._random.choice, (INDEXES, MANIFESTS))]
         if self._random.random() < 0.3:
             self._documents.append(self._random.choice(HOSTILE))
 
@@ -79,6 +88,8 @@ class RandomHistory:
         present = choice([*names[name], *([DEFAULT] if HOST in names[name] else [])] or [DEFAULT])
         any_platform = choice((DEFAULT, DEFAULT, OTHER, OTHER, OTHER, HOST, V7, V6))
         platform, by = choice((present, present, any_platform)), choice(_FORMS)
+        # For another platform, dockerd's classic builder takes the layers of the host's image.
+        buildkit = present not in (DEFAULT, HOST) or self._random.random() < 0.5
         pulls = [command for command in self.commands if isinstance(command, Pull)]
         weighted: list[tuple[int, Command | None]] = [
             (3, dataclasses.replace(choice(pulls), platform=any_platform) if pulls else None),
@@ -88,11 +99,13 @@ class RandomHistory:
             (2, Undone(self._removal(name, platform), self._random.random() < 0.5) if self._has_undo else None),
             (3, Push(name, platform)),
             (2, Save(name, platform, by)),
-            (2, Run(name, platform, by)),
-            (1, Build(name, new_name, file, present, buildkit=self._random.random() < 0.5)),
-            (1, Commit(name, new_name, file, platform)),
+            (3, Run(name, platform, by)),
+            (1, Build(name, new_name, file, present, buildkit)),
+            (2, Commit(name, new_name, file, platform)),
         ]
-        return [choice([command for weight, command in weighted if command for _ in range(weight)])]
+        command = choice([command for weight, command in weighted if command for _ in range(weight)])
+        is_followed_by_prune = isinstance(command, Push | Tag) and self._random.random() < 0.25
+        return [command, Prune()] if is_followed_by_prune else [command]
 
     def _arrival(self, names: list[str]) -> list[Command]:
         """Return a load, or pulls of some platforms of one document. Most of them get a name that is free."""

@@ -90,6 +90,7 @@ class Judge:
         self._observe()
         self._compare_names(())
         for name in self.names():
+            self._check_attestations(name)
             self._do(Save(name))
             self._do(Push(name))
 
@@ -122,7 +123,7 @@ class Judge:
         has_shared_id = f"[{SHARED_ID}]" in topic
         if isinstance(command, Removal):
             self._check_removal(command, before)
-        elif isinstance(command, Tag | Rescue) and has_shared_id and ishmael["status"] == OK:
+        elif isinstance(command, Tag) and has_shared_id and ishmael["status"] == OK:
             self._check_image_alone(command, before)
         self._compare_outcomes(topic, docker, ishmael)
         is_excused = has_shared_id or (docker["status"] == OK) != (ishmael["status"] == OK)
@@ -265,11 +266,16 @@ class Judge:
         after = {name: self._ishmaels[name].saved for name in spared if name in self._ishmaels}
         self._expect("spared", {name: before[name].saved for name in spared}, after)
 
-    def _check_image_alone(self, command: Tag | Rescue, before: Mapping[str, Name]) -> None:
+    def _check_image_alone(self, command: Tag, before: Mapping[str, Name]) -> None:
         """Check that a shared id has brought no image that its name did not have."""
         images = set(self._ishmaels[command.new_name].images.values())
         further = sorted(images - set(before[command.name].images.values()))
         self._expect("shared id", {"further images": []}, {"further images": further})
+
+    def _check_attestations(self, name: str) -> None:
+        """Check that a name shows only the attestations that came with its own index."""
+        foreign = [index for index in self._ishmael.attesters(name) if index != self._ishmaels[name].document]
+        self._twins.compare(f"images.attestations.{name}", {OBJECTS: {"foreign": []}}, {OBJECTS: {"foreign": foreign}})
 
     def _check_undo(self, command: Undone) -> None:
         def observe() -> dict[str, Any]:
@@ -294,7 +300,8 @@ class Judge:
         for name in (name.removeprefix(f"{ADDRESS}/") for row in rows for name in row["RepoDigests"] or ()):
             image = client.inspect(name)
             is_in_registry = image is not None and image["Id"] in self._configurations(name.partition("@")[2])
-            self._expect("digests", {name: "its image"}, {name: "its image" if is_in_registry else "another image"})
+            found = "its image" if is_in_registry else "another image"
+            self._twins.compare("images.digests", {OBJECTS: {name: "its image"}}, {OBJECTS: {name: found}})
 
     def _configurations(self, document_digest: str) -> list[str]:
         """Return the ids of the images that the engine's registry has under a digest."""

@@ -49,7 +49,7 @@ FIXED: dict[str, list[Command]] = {
     "an id keeps its index": [Load({"a:1": "attested", "b:1": "host-2"}), Rescue("a:1", "c:1", "b:1")],
     "builds and commits": [
         Load({"a:1": "pair.zstd"}),
-        Build("a:1", "b:1", "built", OTHER),
+        Build("a:1", "b:1", "built", OTHER, buildkit=True),
         Commit("a:1", "c:1", "committed"),
     ],
     "undo": [
