@@ -69,6 +69,7 @@ class Judge:
         self._origins = Origins(self._catalog)
         self._dockers: dict[str, Name] = {}
         self._ishmaels: dict[str, Name] = {}
+        self._checked_digests: set[tuple[str, str]] = set()
         self._both(lambda client: client.prune(everything=True))
         twins.clear()
         twins.forget_removals()
@@ -86,7 +87,7 @@ class Judge:
         """
         for command in history:
             self._do(command)
-        self._dockers, self._ishmaels = {}, {}
+        self._ishmaels = {}  # So that their images are looked up again: other names may have changed them.
         self._observe()
         self._compare_names(())
         for name in self.names():
@@ -297,7 +298,9 @@ class Judge:
             images = {f"{name} {each}": client.inspect(name, each) for name in self._ishmaels for each in PLATFORMS}
             listed = [place for place, image in images.items() if image and image["Id"] in nameless]
             self._twins.compare("images.nameless", {OBJECTS: {"platforms": []}}, {OBJECTS: {"platforms": listed}})
-        for name in (name.removeprefix(f"{ADDRESS}/") for row in rows for name in row["RepoDigests"] or ()):
+        digests = {(name.removeprefix(f"{ADDRESS}/"), row["Id"]) for row in rows for name in row["RepoDigests"] or ()}
+        new_digests, self._checked_digests = digests - self._checked_digests, digests
+        for name, _ in sorted(new_digests):
             image = client.inspect(name)
             is_in_registry = image is not None and image["Id"] in self._configurations(name.partition("@")[2])
             found = "its image" if is_in_registry else "another image"
