@@ -16,6 +16,7 @@ import msgspec
 
 from tests.corpus.cases import Case
 from tests.corpus.host import isolated_host
+from tests.corpus.subnets import explained_subnets
 from tests.corpus.worker import Outcome, Setup
 from tests.support.engine import ROOT
 from tests.support.servers.device_host import PROGRAMS
@@ -46,17 +47,21 @@ class Result(msgspec.Struct, frozen=True):
 
     def unlisted(self, matches: Sequence[Match]) -> list[tuple[str, Difference]]:
         """Return the differences that no pattern accepts, each with its step and subject."""
-        history = [*(f"chose {subnet}" for subnet in sorted(self.ishmael.chosen_subnets)), self.case.text]
         found = []
         for key, docker in self.docker.seen.items():
             place, _, topic = key.rpartition(": ")
-            values = (_comparable(topic, value) for value in (docker, self.ishmael.seen.get(key)))
-            for difference in differences(topic, *values):
-                if not any(match.covers(difference, history) for match in matches):
+            for difference in differences(topic, *self._values(topic, docker, self.ishmael.seen.get(key))):
+                if not any(match.covers(difference, [self.case.text]) for match in matches):
                     found.append((place, difference))
             if found and topic == "corpus.exit code" and docker != self.ishmael.seen.get(key):
                 break  # The later steps differ because of this one.
         return found
+
+    def _values(self, topic: str, docker: Any, ishmael: Any) -> tuple[Any, Any]:
+        if topic == "corpus.subnets" and ishmael is not None:
+            chosen, earlier = self.ishmael.chosen, self.ishmael.chosen_earlier
+            return explained_subnets(docker.split(), ishmael.split(), chosen=chosen, chosen_earlier=earlier)
+        return _comparable(topic, docker), _comparable(topic, ishmael)
 
     def verdict(self, matches: Sequence[Match]) -> Verdict:
         if not self.docker.is_valid and not self.ishmael.is_valid:

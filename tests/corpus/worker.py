@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import json
 import os
 import re
@@ -55,14 +56,16 @@ class Outcome(msgspec.Struct):
         seen: The observations, by `<step>, <subject>: <topic>`.
         error: The message of the first command that failed. It is not compared, because Compose's depends on timing.
         is_valid: False if the client refused the case without asking the daemon.
-        chosen_subnets: Those that this case and the earlier ones of the daemon have asked for.
+        chosen: The subnets that this case has asked for.
+        chosen_earlier: Those that the earlier cases of the daemon have asked for.
     """
 
     seen: dict[str, Any] = {}
     error: str = ""
     is_valid: bool = True
     left_out: set[str] = set()
-    chosen_subnets: set[str] = set()
+    chosen: set[str] = set()
+    chosen_earlier: set[str] = set()
 
 
 class HostDaemon(Daemon):
@@ -97,7 +100,7 @@ class Worker:
         load_stand_ins(self._daemon)
 
     def run(self, case: Case) -> Outcome:
-        self._outcome = outcome = Outcome(chosen_subnets=self._outcome.chosen_subnets)
+        self._outcome = outcome = Outcome(chosen_earlier=self._outcome.chosen_earlier | self._outcome.chosen)
         for folder in (PROJECT, taming.REDIRECTED):
             shutil.rmtree(folder, ignore_errors=True)
         os.mkdir(PROJECT)
@@ -117,7 +120,9 @@ class Worker:
             return
         needs = taming.tame_project(model)
         Path(PROJECT, "compose.yaml").write_text(json.dumps(model))
-        self._outcome.chosen_subnets |= set(re.findall(r'"subnet": "([^"]+)"', json.dumps(model)))
+        for subnet in re.findall(r'"subnet": "([^"]+)"', json.dumps(model)):
+            with contextlib.suppress(ValueError):  # The daemons refuse it too.
+                self._outcome.chosen.add(str(ipaddress.ip_network(subnet, strict=False)))
         files = self._provide(needs)
         if self._step("up", "docker-compose", "up", "--detach"):
             self._note("up", look(self._daemon))
@@ -188,7 +193,7 @@ class Worker:
             with contextlib.suppress(FileExistsError, NotADirectoryError):
                 _create(Path(path), kind)
         for name, subnet in sorted(needs.networks.items()):
-            self._outcome.chosen_subnets |= {subnet} - {""}
+            self._outcome.chosen |= {subnet} - {""}
             addresses = {"Config": [{"Subnet": subnet}] if subnet else []}
             self._daemon.request("POST", "/networks/create", {"Name": name, "IPAM": addresses})
         for name in sorted(needs.volumes):
