@@ -8,6 +8,8 @@ from engine.lib.printable import without_url_secrets
 
 ARGUMENT = "build-arg:"
 _PRIVATE = (ARGUMENT, "context:", "label:", "input-metadata:", "cache-imports")
+_BUILD_NAME = f"{ARGUMENT}BUILDKIT_BUILD_NAME"
+"""The only purpose of this argument is to name the build in `docker buildx history`."""
 _BLANK = "\ud800"
 """No text in UTF-8 has it."""
 _NAME_LENGTH_MAX = 64
@@ -18,7 +20,11 @@ _MESSAGE_LENGTH_MAX = 8192
 
 def without_values(options: Mapping[str, str]) -> dict[str, str]:
     """Return a frontend's options with only the names of arguments, labels, contexts and caches."""
-    return {name: "" if name.startswith(_PRIVATE) else without_url_secrets(value) for name, value in options.items()}
+    return {name: "" if _is_private(name) else without_url_secrets(value) for name, value in options.items()}
+
+
+def _is_private(option: str) -> bool:
+    return option.startswith(_PRIVATE) and option != _BUILD_NAME
 
 
 def without_arguments(text: str, options: Mapping[str, str]) -> str:

@@ -103,6 +103,11 @@ def test_the_log_gets_no_secret_of_the_options() -> None:
     assert without_arguments("RUN get swordfish http://token@host", options) == "RUN get $A http://xxxxx@host"
 
 
+def test_the_history_gets_the_name_that_a_user_gave_a_build() -> None:
+    options = {"build-arg:BUILDKIT_BUILD_NAME": "nightly"}
+    assert without_values(options) == options
+
+
 def test_thousands_of_arguments_are_hidden_in_little_time() -> None:
     options = {f"build-arg:A{number}": f"value-{number:05}" for number in range(3000)}
     options["build-arg:LONG"] = "value-00001 value-00002"
