@@ -191,8 +191,8 @@ def _checked_endpoint(endpoint: EndpointSpec) -> EndpointSpec:
         mode == "vip" or not any(port.is_ingress for port in ports),
         "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
     )
-    places = {port.place if port.published_port else port for port in ports}
-    require(len(places) == len(ports), "EndpointSpec: duplicate published ports provided")
+    places = [port.place for port in ports if port.published_port]
+    require(len(set(places)) == len(places), "EndpointSpec: duplicate published ports provided")
     require(all(port.target_port for port in ports), "EndpointSpec: a target port must be provided")
     return EndpointSpec(mode=mode, ports=ports)
 

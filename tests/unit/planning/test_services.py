@@ -491,6 +491,12 @@ def test_a_bad_spec_is_refused(model: ModelSwarm, fields: dict, expected_message
         model.deploy(**fields)
 
 
+def test_a_target_port_can_be_published_on_several_automatic_ports(model: ModelSwarm) -> None:
+    for count in (2, 3):
+        model.deploy(EndpointSpec={"Ports": [{"TargetPort": 80}] * count})
+        assert [port.published_port for port in model.web.ports] == [30000, 30001, 30002][:count]
+
+
 # -- any story ---------------------------------------------------------------------------------------------------------
 
 NUMBERS = st.integers(0, 2)

@@ -120,13 +120,17 @@ def _allocate_ports(views: SwarmViews, service: ServiceState) -> tuple[PortConfi
     others = [other for other in views.services if other.id != service.id and other.is_present]
     taken = {port.place for other in others for port in other.ports} | {port.place for port in requested}
     numbers = {port.protocol: iter(DYNAMIC_PORTS) for port in requested}
-    previous = {replace(port, published_port=0): port for port in service.ports if port.place not in taken}
-    taken |= {port.place for port in previous.values()}
+    previous: dict[PortConfig, list[PortConfig]] = {}
+    for port in service.ports:
+        if port.place not in taken:
+            previous.setdefault(replace(port, published_port=0), []).append(port)
+    taken |= {port.place for port in service.ports}
     ports = []
     for port in requested:
         if port.is_ingress and not port.published_port:
             free = (replace(port, published_port=number) for number in numbers[port.protocol])
-            chosen = previous.get(port) or next((candidate for candidate in free if candidate.place not in taken), None)
+            unused = (candidate for candidate in free if candidate.place not in taken)
+            chosen = previous[port].pop(0) if previous.get(port) else next(unused, None)
             if chosen is None:
                 raise Rejected(Reason.UNAVAILABLE, "all ports from 30000 to 32767 are already published")
             port = chosen
