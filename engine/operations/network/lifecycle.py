@@ -84,7 +84,14 @@ class NetworkOperations:
         if spans_nodes or is_for_swarm(body):
             return await (await self._swarm.networks()).create(body, cause)
         self._store.docker_import.check_free([ObjectRef.network(body.name)])
+        if self._is_name_of_swarm_network(body.name):
+            raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
         return await self.create_local(body, cause)
+
+    def _is_name_of_swarm_network(self, name: str) -> bool:
+        """Only a manager knows that. It asks no other, because a local network must not need a majority."""
+        networks = self._swarm.membership.manager.views.networks if self._swarm.status.manages else ()
+        return any(network.name == name for network in networks)
 
     async def create_local(
         self, body: CreateNetworkBody, cause: Cause, origin: NetworkOrigin | None = None

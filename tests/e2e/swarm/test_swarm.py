@@ -126,6 +126,15 @@ def test_the_last_manager_neither_leaves_nor_is_demoted_nor_removed(manager: Eng
 
 
 @pytest.mark.slow
+def test_a_local_network_cannot_take_the_name_of_an_overlay_network(manager: Engine) -> None:
+    manager.cli("network", "create", "--driver=overlay", "proxy")
+    assert refusal(manager, "network", "create", "proxy").endswith("network with name proxy already exists")
+    manager.cli("network", "rm", "proxy")
+    manager.cli("network", "create", "proxy")
+    manager.cli("network", "rm", "proxy")
+
+
+@pytest.mark.slow
 def test_events_of_an_overlay_network_have_the_scope_swarm(manager: Engine) -> None:
     network = manager.out("network", "create", "--driver=overlay", "wide")
     manager.cli("network", "rm", network)
