@@ -118,6 +118,7 @@ class Sharing(msgspec.Struct, kw_only=True):
         origins: For each vertex of its inputs, the build that has defined it.
         borrowers: For each vertex that it has defined, the sessions of the builds that have it in an input.
         siblings: The builds whose client has named one of the same sessions, as for a common context of a bake file.
+        executed_by_others: The `Build.executed` of each build that has run at the same time. It may have ended.
     """
 
     group: str
@@ -128,6 +129,7 @@ class Sharing(msgspec.Struct, kw_only=True):
     origins: dict[Digest, Build] = {}
     borrowers: dict[Digest, list[str]] = {}
     siblings: set[Build] = set()
+    executed_by_others: list[set[Digest]] = []
 
 
 class Build:

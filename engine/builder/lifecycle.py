@@ -110,6 +110,9 @@ class BuildLifecycle:
 
     @asynccontextmanager
     async def _running(self, build: Build, client_id: str, *, is_recorded: bool) -> AsyncIterator[None]:
+        for other in self.active:
+            other.sharing.executed_by_others.append(build.executed)
+            build.sharing.executed_by_others.append(other.executed)
         self.active.append(build)
         scope = trio.CancelScope()
         if client_id:

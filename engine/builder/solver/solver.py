@@ -299,6 +299,9 @@ class Solver:
                     result = Result(outputs=selected)
                 case _:
                     result, is_cached = await self._lookup_or_produce(replace(pending, state=started))
+        # buildx shows a vertex once for all targets of a bake file, and as cached if any of them says so.
+        if any(pending.vertex.digest in executed for executed in pending.build.sharing.executed_by_others):
+            is_cached = False
         pending.build.progress.show(replace(started, completed_at=self._store.clock.now_ns(), cached=is_cached))
         return result
 

@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.builds.classic import write
+from tests.support.builds.results import steps_that_ran
 from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
@@ -122,3 +123,19 @@ COPY --from=begin /begun /
     install_buildx(engine)
     bake(engine, tmp_path, *targets)
     assert engine.out("run", "--rm", "release", "cat", "/seen") == "sesame"
+
+
+def test_a_step_that_one_target_has_run_is_not_shown_as_cached_for_another(engine: Engine, tmp_path: Path) -> None:
+    """The target `late` needs time to read its Dockerfile. In the last step, each target waits for the other."""
+    early = """FROM busybox
+RUN echo common
+ARG NAME
+RUN --mount=type=cache,target=/arrived touch /arrived/$NAME; until [ $(ls /arrived | wc -l) = 2 ]; do sleep 0.1; done
+"""
+    targets = {name: {"dockerfile": name, "args": {"NAME": name}} for name in ("early", "late")}
+    write(
+        tmp_path, {"early": early, "late": early + "LABEL a=b\n" * 5000, "bake.json": json.dumps({"target": targets})}
+    )
+    install_buildx(engine)
+    progress = bake(engine, tmp_path, "--progress=rawjson", *targets)
+    assert any("echo common" in step for step in steps_that_ran(progress))

@@ -24,7 +24,7 @@ def install_buildx(engine: Daemon) -> None:
         pytest.skip("no docker buildx: run scripts/fetch-tools.sh")
 
 
-def bake(engine: Engine, folder: Path, *targets: str) -> None:
-    """Build targets of bake.json in `folder`, and from there: newer versions of buildx refuse to read elsewhere."""
-    with contextlib.chdir(folder):
-        engine.cli("buildx", "bake", "-f", "bake.json", *targets)
+def bake(engine: Engine, folder: Path, *targets: str) -> str:
+    """Build targets of bake.json in `folder`, and return the progress."""
+    with contextlib.chdir(folder):  # Newer versions of buildx refuse to read elsewhere.
+        return engine.cli("buildx", "bake", "-f", "bake.json", *targets).stderr
