@@ -1,4 +1,4 @@
-"""Runs other people's Compose files, Dockerfiles and `docker run` lines on dockerd and on the engine.
+"""Runs other people's Compose files, Dockerfiles, bake files and `docker run` lines on dockerd and on the engine.
 
 The results are kept, and a later run continues with them. The exit status is 0 if no case differs.
 """
@@ -23,7 +23,7 @@ from tests.support.engine import ROOT
 from tests.twin.differences import Match
 
 HELD_OUT = 200
-MINIMUMS = {Kind.COMPOSE: 300, Kind.RUN: 100, Kind.DOCKERFILE: 60}
+MINIMUMS = {Kind.COMPOSE: 300, Kind.RUN: 100, Kind.DOCKERFILE: 60, Kind.BAKE: 15}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -58,8 +58,8 @@ def run_all(cases: Sequence[Case], arguments: argparse.Namespace, results: dict[
             print(result.case.name, result.case.path, flush=True)
 
     cases = cases[: arguments.limit]
-    builds = [case for case in cases if case.kind is Kind.DOCKERFILE]
-    others = [case for case in cases if case.kind is not Kind.DOCKERFILE]
+    builds = [case for case in cases if case.kind.is_build]
+    others = [case for case in cases if not case.kind.is_build]
     with ThreadPoolExecutor(arguments.jobs) as pool:
         # Only with the containerd image store does dockerd have all of BuildKit, such as `COPY --link`.
         shares = [(iter(builds), "overlayfs")] * bool(builds) + [(iter(others), "overlay2")] * arguments.jobs * bool(

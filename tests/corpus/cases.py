@@ -1,4 +1,4 @@
-"""Finds Compose files, Dockerfiles and `docker run` lines in a folder that has one subfolder for each repository."""
+"""Finds Compose files, Dockerfiles, bake files and `docker run` lines in a folder with repositories."""
 
 from __future__ import annotations
 
@@ -35,6 +35,11 @@ class Kind(enum.StrEnum):
     COMPOSE = "Compose files"
     RUN = "`docker run` lines"
     DOCKERFILE = "Dockerfiles"
+    BAKE = "bake files"
+
+    @property
+    def is_build(self) -> bool:
+        return self in (Kind.DOCKERFILE, Kind.BAKE)
 
 
 class Case(msgspec.Struct, frozen=True):
@@ -152,6 +157,8 @@ def _texts(path: Path) -> Iterator[tuple[Kind, str]]:
                 yield Kind.COMPOSE, block
             elif is_guide:
                 yield from ((Kind.RUN, line) for line in _RUN_LINE.findall(block) if parse_run_line(line))
+    elif path.name in ("docker-bake.hcl", "docker-bake.json"):
+        yield Kind.BAKE, path.read_text(errors="replace")
     elif _DOCKERFILE.fullmatch(path.name):
         text = path.read_text(errors="replace")
         is_for_windows = re.search(r"(?im)^# *escape *= *`", text)

@@ -7,7 +7,7 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -60,13 +60,20 @@ class _Stage:
 class TamedDockerfile:
     """A Dockerfile in which each image is the stand-in, and no step has a network or an entitlement.
 
+    Args:
+        text: The original.
+        arguments: The build's arguments.
+        links: The named contexts that stay, each with its new name.
+
     Attributes:
         sources: The paths and patterns that it takes from the context.
     """
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, arguments: Mapping[str, str] = {}, links: Mapping[str, str] = {}) -> None:
         self.sources: list[str] = []
         self._variables = {"TARGETARCH": "amd64", "TARGETOS": "linux"}
+        self._arguments = arguments
+        self._links = {name.lower(): _Stage(new_name) for name, new_name in links.items()}
         self._head = _Stage("")
         self._images = _Stage("other-images", [f"FROM {BUILD_BASE} AS other-images"])
         self._stages: list[_Stage] = []
@@ -76,6 +83,15 @@ class TamedDockerfile:
 
     def text(self) -> str:
         return "\n".join(stage.text() for stage in (self._head, self._images, *self._stages)) + "\n"
+
+    def taken_from(self, link: str) -> list[str]:
+        """Return the paths that it takes from the named context with this new name."""
+        return [path for stage in self._links.values() if stage.name == link for path in stage.products]
+
+    def produce(self, target: str, paths: list[str]) -> None:
+        """Let a stage make the paths that another build takes from it. Without a name, it is the last one."""
+        for stage in [stage for stage in self._stages if target.lower() in (stage.name, "")][-1:]:
+            stage.products += paths
 
     def _tame(self, line: str) -> str:
         verb, *words = line.replace("\\\n", " ").split()
@@ -122,22 +138,24 @@ class TamedDockerfile:
         return text[: source.start()] + stage.name + text[source.end() :]
 
     def _stage(self, name: str) -> _Stage | None:
+        if name.lower() in self._links:
+            return self._links[name.lower()]
         return next((stage for n, stage in enumerate(self._stages) if name.lower() in (stage.name, str(n))), None)
 
     def _expand(self, text: str) -> str:
         def value(match: re.Match[str]) -> str:
-            return self._variables.get(match[1] or match[3]) or match[2] or ""
+            name = match[1] or match[3]
+            return self._arguments.get(name) or self._variables.get(name) or match[2] or ""
 
         return re.sub(r"\$\{(\w+)(?::?-([^}]*))?\}|\$(\w+)", value, text).strip("\"'")[:1000]
 
 
-def make_context(dockerfile: Path, repository: Path, sources: list[str], context: Path) -> None:
-    """Copy the nearest folder that has most of the sources, and invent the others."""
+def make_context(folders: Sequence[Path], sources: list[str], context: Path) -> None:
+    """Copy the first of the folders that has most of the sources, and invent the others."""
 
     def has(folder: Path, source: str) -> bool:
         return source == "." or any(folder.glob(source.replace("**", "*")))
 
-    folders = [folder for folder in dockerfile.parents if folder.is_relative_to(repository)]
     shutil.copytree(max(folders, key=lambda folder: sum(has(folder, s) for s in sources)), context, symlinks=True)
     for source in (DOWNLOAD, *sources):
         path = context / re.sub(r"[*?]+", "x", source)

@@ -24,15 +24,21 @@ _NAMED = frozenset({"networks", "depends_on", "volumes", "secrets", "configs", "
 """Mappings whose keys the user chooses."""
 _OPAQUE = frozenset({"environment", "labels", "annotations", "build", "develop", "command", "entrypoint", "test"})
 """Options whose content makes no difference, or is replaced."""
+_BAKE_WORDS = re.compile(
+    r'\b(group|inherits|matrix|args|labels|contexts|dockerfile-inline|no-cache(?:-filter)?|shm-size|ulimits)"?\s*[=:"]'
+)
+"""What makes a difference in a tamed bake file."""
 
 Feature = tuple[str, ...]
 """One option, or two that the same service, line or Dockerfile has."""
 
 
 def option_groups(case: Case) -> list[set[str]]:
-    """Return the options of each service and of the project's other objects, or those of a line or Dockerfile."""
+    """Return the options of each service and of the project's other objects, or those of any other case."""
     if case.kind is Kind.DOCKERFILE:
         return [{option for line in instructions(case.text) for option in _instruction_options(line)}]
+    if case.kind is Kind.BAKE:
+        return [{f"bake {word}" for word in _BAKE_WORDS.findall(case.text)}]
     if case.kind is Kind.RUN:
         line = parse_run_line(case.text)
         assert line is not None

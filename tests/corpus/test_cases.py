@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.corpus.bake import TamedBake
 from tests.corpus.cases import Case, Kind, find_cases, parse_compose, parse_run_line
 from tests.corpus.dockerfiles import TamedDockerfile
 from tests.corpus.options import Coverage
@@ -96,3 +98,41 @@ def test_a_tamed_dockerfile_has_no_other_image_frontend_or_entitlement() -> None
     assert f"FROM {BUILD_BASE}" in tamed.text()
     assert not any(word in tamed.text() for word in ("evil", "insecure", "host"))
     assert tamed.sources == ["b"]
+
+
+def baked(targets: dict[str, dict[str, Any]], folder: Path) -> dict[str, dict[str, Any]]:
+    """Tame the targets of a file in `folder/repository`, and return them with the texts of their Dockerfiles."""
+    repository, project = folder / "repository", folder / "project"
+    repository.mkdir()
+    project.mkdir()
+    printed = {name: {"context": ".", "dockerfile": "Dockerfile"} | target for name, target in targets.items()}
+    TamedBake(printed, repository, repository).write(project)
+    tamed = json.loads((project / "docker-bake.json").read_text())["target"]
+    return {name: target | {"text": Path(target["dockerfile"]).read_text()} for name, target in tamed.items()}
+
+
+def test_a_tamed_bake_file_only_loads_images_that_it_builds_from_its_repository(tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    lists = ("tags", "output", "cache-from", "cache-to", "secret", "ssh", "entitlements", "attest", "policy")
+    hostile = {key: ["evil"] for key in lists} | {
+        "dockerfile-inline": "FROM base\nCOPY --from=files /a /\n",
+        "args": {"BUILDKIT_SYNTAX": "evil", "HOME": "${homedir()}"},
+        "contexts": {"base": "docker-image://evil", "files": "/evil"},
+        "network": "evil",
+    }
+    outside = {"a": {"context": ".."}, "b": {"dockerfile": "../Dockerfile"}, "c": {"context": "https://evil/a.git"}}
+    (tamed,) = baked({"app": hostile} | outside, tmp_path).values()
+    assert "evil" not in str(tamed)
+    assert (tamed["network"], tamed["output"], tamed["args"]) == ("none", ["type=docker"], {"HOME": "$${homedir()}"})
+
+
+def test_a_target_makes_the_files_that_another_takes_from_it(tmp_path: Path) -> None:
+    app = {
+        "dockerfile-inline": "ARG TOOLS\nFROM alpine\nCOPY --from=$${TOOLS} /out/tool /\n",
+        "args": {"TOOLS": "tools"},
+        "contexts": {"tools": "target:compiler"},
+    }
+    tamed = baked({"compiler": {"dockerfile-inline": "FROM golang\n"}, "app": app}, tmp_path)
+    assert tamed["app"]["contexts"] == {"target-0": "target:compiler"}
+    assert "COPY --from=target-0 /out/tool /" in tamed["app"]["text"]
+    assert "/out/tool" in tamed["compiler"]["text"]

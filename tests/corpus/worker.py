@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from tests.corpus import taming
+from tests.corpus.bake import TamedBake
 from tests.corpus.cases import Case, Kind, parse_compose, parse_run_line
 from tests.corpus.dockerfiles import TamedDockerfile, make_context
 from tests.corpus.looking import BUILT_IN, REST_S, containers, look
@@ -105,8 +106,14 @@ class Worker:
             shutil.rmtree(folder, ignore_errors=True)
         os.mkdir(PROJECT)
         self._host.reset_devices()
+        runners = {
+            Kind.COMPOSE: self._compose,
+            Kind.RUN: self._run_line,
+            Kind.DOCKERFILE: self._dockerfile,
+            Kind.BAKE: self._bake,
+        }
         try:
-            {Kind.COMPOSE: self._compose, Kind.RUN: self._run_line, Kind.DOCKERFILE: self._build}[case.kind](case)
+            runners[case.kind](case)
         finally:
             with contextlib.suppress(AssertionError):  # What cannot be removed shows in the next case.
                 self._daemon.wait_for(self._remove_objects, REST_S)
@@ -167,24 +174,59 @@ class Worker:
         self._step("rm", "docker", "rm", "--force", "--volumes", name)
         self._note_remains(files)
 
-    def _build(self, case: Case) -> None:
-        """Build a Dockerfile, and build it again after a change of the last file that it names."""
+    def _dockerfile(self, case: Case) -> None:
         dockerfile = TamedDockerfile(case.text)
         context = Path(PROJECT, case.name)
-        files = Path(self._setup.files)
-        make_context(files / case.path, files / case.repository, dockerfile.sources, context)
+        folders = [Path(self._setup.files, folder) for folder in Path(case.path).parents[:-1]]
+        make_context(folders, dockerfile.sources, context)
         Path(PROJECT, "Dockerfile").write_text(dockerfile.text())
         command = ["build", "--progress=rawjson", "--network=none", "--tag=built", "--file=Dockerfile", str(context)]
+        self._build(command, {"it": "built"}, [context / source for source in dockerfile.sources])
+
+    def _bake(self, case: Case) -> None:
+        path = Path(self._setup.files, case.path)
+        bake = TamedBake(self._targets(case), path.parent, Path(self._setup.files, case.repository))
+        if not bake.dockerfiles:
+            self._outcome.is_valid = False
+            return
+        self._build(["bake", "--progress=rawjson"], bake.images(), bake.write(Path(PROJECT)))
+
+    def _targets(self, case: Case) -> dict[str, dict[str, Any]]:
+        """Let buildx evaluate a bake file. Return the definitions of its default targets, and then of the others."""
+        copy = Path("/tmp", Path(case.path).name)
+        copy.write_text(case.text.replace("timestamp()", 'lower("2020-01-01T00:00:00Z")'))
+        listed = self._client("docker-buildx", "bake", f"--file={copy}", "--list=type=targets,format=json")
+        names = [] if listed.returncode else [entry["name"] for entry in json.loads(listed.stdout) or ()]
+        targets = {}
+        for chosen in (["default"], names):
+            printed = self._client("docker-buildx", "bake", f"--file={copy}", "--print", "--", *chosen)
+            targets |= {} if printed.returncode else json.loads(printed.stdout)["target"]
+        if targets:
+            self._outcome.error = ""  # A file need not have default targets.
+        return targets
+
+    def _build(self, command: list[str], images: dict[str, str], sources: list[Path]) -> None:
+        """Build, and build again after a change of the last file among the sources.
+
+        Args:
+            command: The arguments of buildx.
+            images: The names of the images that it makes, by subject.
+            sources: The paths that the Dockerfiles name.
+        """
+
+        def saved_images() -> dict[str, Any]:
+            return {f"{subject}: build.image": saved_image(self._daemon, name) for subject, name in images.items()}
+
         if not self._step("build", "docker-buildx", *command):
             return
-        self._note("build", {"it: build.image": saved_image(self._daemon)})
-        sources = [context / source for source in dockerfile.sources]
+        self._note("build", saved_images())
         for path in [path for path in sources if path.is_file() and not path.is_symlink()][-1:]:
             path.write_bytes(path.read_bytes() + b"\n")
         done = self._client("docker-buildx", *command)
         ran = {"status": done.returncode, "ran": sorted(steps_that_ran(done.stderr))}
-        self._note("second build", {"it: build": ran | {"image": saved_image(self._daemon)}})
-        self._daemon.request("DELETE", "/images/built")
+        self._note("second build", {"it: build": ran} | saved_images())
+        for name in images.values():
+            self._daemon.request("DELETE", f"/images/{name}")
 
     def _provide(self, needs: Needs) -> dict[str, dict[str, object]]:
         """Create what a case expects to exist. Return the files of the host."""

@@ -68,9 +68,9 @@ def apply_layer(files: dict[str, object], layer: tarfile.TarFile) -> None:
     files.update(added)
 
 
-def saved_image(daemon: Daemon) -> dict[str, Any]:
-    """Return the configuration of the image `built` with its history, the number of its layers, and its files."""
-    status, saved = daemon.request("GET", "/images/built/get")
+def saved_image(daemon: Daemon, name: str = "built") -> dict[str, Any]:
+    """Return the configuration of an image with its history, the number of its layers, and its files."""
+    status, saved = daemon.request("GET", f"/images/{name}/get")
     assert status == 200, saved
     files: dict[str, object] = {}
     with tarfile.open(fileobj=io.BytesIO(saved)) as archive:
