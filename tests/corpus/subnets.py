@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from ipaddress import ip_network
 
 POOL = [f"172.{number}.0.0/16" for number in range(18, 32)]
 """The automatic subnets between that of the default bridge and 192.168.0.0/16, in the order of their use."""
+_HOST_PREFIX = re.compile(r"^fd\w\w:\w+:\w+:(?=.*/64$)")
+"""The beginning of an automatic IPv6 subnet, which follows from the daemon's random id."""
 
 
 def explained_subnets(
@@ -23,6 +26,10 @@ def explained_subnets(
         chosen: Those that the case has asked for.
         chosen_earlier: Those that earlier cases have asked for, which undo keeps.
     """
+    docker, ishmael = (
+        [subnet if subnet in chosen else _HOST_PREFIX.sub("fd00:0:0:", subnet) for subnet in subnets]
+        for subnets in (docker, ishmael)
+    )
 
     def of_dockerd(subnet: str) -> str:
         is_kept = subnet in POOL and subnet not in chosen and _overlaps(subnet, chosen_earlier)

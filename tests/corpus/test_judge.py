@@ -50,3 +50,9 @@ def test_any_other_automatic_subnet_is_reported(earlier: str, docker: str, ishma
 
 def test_a_case_must_get_the_subnet_that_it_chose_itself() -> None:
     assert not is_accepted("172.18.0.0/16", "172.18.0.0/16", "172.19.0.0/16", chosen="172.18.0.0/16")
+
+
+def test_only_an_automatic_ipv6_subnet_may_have_another_prefix() -> None:
+    assert is_accepted("", "fd12:a:b::/64 fd12:a:b:1::/64", "fd34:c:d::/64 fd34:c:d:1::/64")
+    assert not is_accepted("", "fd12:a:b::/64", "fd34:c:d:1::/64")
+    assert not is_accepted("", "fd12:a:b::/64", "fd34:c:d::/64", chosen="fd12:a:b::/64")
