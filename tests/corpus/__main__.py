@@ -50,6 +50,13 @@ def set_aside(cases: Sequence[Case], record: Path) -> list[Case]:
     return [case for case in cases if case.name in names]
 
 
+def saved_results(folder: Path, cases: Sequence[Case]) -> dict[Case, Result]:
+    """Return the results of earlier runs, without those of files that have changed or are gone."""
+    present = set(cases)
+    saved = (msgspec.json.decode(path.read_bytes(), type=Result) for path in folder.glob("*.json"))
+    return {result.case: result for result in saved if result.case in present}
+
+
 def run_all(cases: Sequence[Case], arguments: argparse.Namespace, results: dict[Case, Result]) -> None:
     def run_share(pending: Iterator[Case], storage_driver: str) -> None:
         for result in run_cases(pending, arguments.files.resolve(), storage_driver, arguments.source.resolve()):
@@ -93,8 +100,7 @@ def main() -> int:
     matches = accepted_matches()
     cases = sorted(find_cases(arguments.files), key=lambda case: case.name)
     held_out = set_aside(cases, arguments.results / "held-out.txt")
-    saved = (msgspec.json.decode(path.read_bytes(), type=Result) for path in arguments.results.glob("*.json"))
-    results = {result.case: result for result in saved}
+    results = saved_results(arguments.results, cases)
     coverage = Coverage(cases)
     (arguments.results / "options.txt").write_text("".join(f"{n} {o}\n" for o, n in coverage.counts.most_common()))
 

@@ -6,14 +6,18 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from tests.corpus.__main__ import saved_results
 from tests.corpus.bake import TamedBake
 from tests.corpus.cases import Case, Kind, find_cases, parse_compose, parse_run_line
 from tests.corpus.dockerfiles import TamedDockerfile
 from tests.corpus.options import Coverage
 from tests.corpus.stand_ins import BUILD_BASE, PROGRAM
 from tests.corpus.taming import REDIRECTED, Needs, tame_project, tame_run_line
+from tests.corpus.twins import Result
+from tests.corpus.worker import Outcome
 
 GUIDE = """
 ```sh
@@ -57,6 +61,13 @@ def test_the_selection_covers_repeated_options_and_widespread_pairs() -> None:
     coverage = Coverage([*singles, *pairs])
     assert coverage.select([*singles, *pairs], [], {}) == pairs[:1]
     assert coverage.select(singles, pairs[:1], {Kind.COMPOSE: 2}) == singles[:1]
+
+
+def test_the_result_of_a_file_that_is_gone_is_ignored(tmp_path: Path) -> None:
+    present, gone = service("a", "tty: true"), service("b", "tty: true")
+    for case in (present, gone):
+        (tmp_path / f"{case.name}.json").write_bytes(msgspec.json.encode(Result(case, Outcome(), Outcome())))
+    assert list(saved_results(tmp_path, [present])) == [present]
 
 
 @pytest.mark.parametrize("path", ["/etc", "/dev/../etc", "//etc", "../../etc"])
