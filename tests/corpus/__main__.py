@@ -34,7 +34,7 @@ def parse_arguments() -> argparse.Namespace:
         choices=("select", "held-out", "again", "report"),
         help="run cases that cover the options; those that were set aside; those that differed; or none",
     )
-    parser.add_argument("--results", type=Path, default=ROOT / "output/corpus", help="where the results are kept")
+    parser.add_argument("--results", type=Path, default=ROOT / "tests/output/corpus", help="where the results are kept")
     parser.add_argument("--source", type=Path, default=ROOT, help="the engine's source tree")
     parser.add_argument("--jobs", type=int, default=1, help="the number of pairs of daemons that share the cases")
     parser.add_argument("--limit", type=int, help="run at most this many cases")
