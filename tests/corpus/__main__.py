@@ -1,4 +1,4 @@
-"""Runs other people's Compose files, Dockerfiles and `docker run` lines on dockerd and on the engine.
+"""Runs other people's Compose files, Dockerfiles, bake files and `docker run` lines on dockerd and on the engine.
 
 The results are kept, and a later run continues with them. The exit status is 0 if no case differs.
 """
@@ -23,7 +23,7 @@ from tests.support.engine import ROOT
 from tests.twin.differences import Match
 
 HELD_OUT = 200
-MINIMUMS = {Kind.COMPOSE: 300, Kind.RUN: 100, Kind.DOCKERFILE: 60}
+MINIMUMS = {Kind.COMPOSE: 300, Kind.RUN: 100, Kind.DOCKERFILE: 60, Kind.BAKE: 15}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -34,7 +34,7 @@ def parse_arguments() -> argparse.Namespace:
         choices=("select", "held-out", "again", "report"),
         help="run cases that cover the options; those that were set aside; those that differed; or none",
     )
-    parser.add_argument("--results", type=Path, default=ROOT / "output/corpus", help="where the results are kept")
+    parser.add_argument("--results", type=Path, default=ROOT / "tests/output/corpus", help="where the results are kept")
     parser.add_argument("--source", type=Path, default=ROOT, help="the engine's source tree")
     parser.add_argument("--jobs", type=int, default=1, help="the number of pairs of daemons that share the cases")
     parser.add_argument("--limit", type=int, help="run at most this many cases")
@@ -50,6 +50,13 @@ def set_aside(cases: Sequence[Case], record: Path) -> list[Case]:
     return [case for case in cases if case.name in names]
 
 
+def saved_results(folder: Path, cases: Sequence[Case]) -> dict[Case, Result]:
+    """Return the results of earlier runs, without those of files that have changed or are gone."""
+    present = set(cases)
+    saved = (msgspec.json.decode(path.read_bytes(), type=Result) for path in folder.glob("*.json"))
+    return {result.case: result for result in saved if result.case in present}
+
+
 def run_all(cases: Sequence[Case], arguments: argparse.Namespace, results: dict[Case, Result]) -> None:
     def run_share(pending: Iterator[Case], storage_driver: str) -> None:
         for result in run_cases(pending, arguments.files.resolve(), storage_driver, arguments.source.resolve()):
@@ -58,8 +65,8 @@ def run_all(cases: Sequence[Case], arguments: argparse.Namespace, results: dict[
             print(result.case.name, result.case.path, flush=True)
 
     cases = cases[: arguments.limit]
-    builds = [case for case in cases if case.kind is Kind.DOCKERFILE]
-    others = [case for case in cases if case.kind is not Kind.DOCKERFILE]
+    builds = [case for case in cases if case.kind.is_build]
+    others = [case for case in cases if not case.kind.is_build]
     with ThreadPoolExecutor(arguments.jobs) as pool:
         # Only with the containerd image store does dockerd have all of BuildKit, such as `COPY --link`.
         shares = [(iter(builds), "overlayfs")] * bool(builds) + [(iter(others), "overlay2")] * arguments.jobs * bool(
@@ -93,8 +100,7 @@ def main() -> int:
     matches = accepted_matches()
     cases = sorted(find_cases(arguments.files), key=lambda case: case.name)
     held_out = set_aside(cases, arguments.results / "held-out.txt")
-    saved = (msgspec.json.decode(path.read_bytes(), type=Result) for path in arguments.results.glob("*.json"))
-    results = {result.case: result for result in saved}
+    results = saved_results(arguments.results, cases)
     coverage = Coverage(cases)
     (arguments.results / "options.txt").write_text("".join(f"{n} {o}\n" for o, n in coverage.counts.most_common()))
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from tests.corpus.__main__ import saved_results
+from tests.corpus.bake import TamedBake
 from tests.corpus.cases import Case, Kind, find_cases, parse_compose, parse_run_line
 from tests.corpus.dockerfiles import TamedDockerfile
 from tests.corpus.options import Coverage
 from tests.corpus.stand_ins import BUILD_BASE, PROGRAM
 from tests.corpus.taming import REDIRECTED, Needs, tame_project, tame_run_line
+from tests.corpus.twins import Result
+from tests.corpus.worker import Outcome
 
 GUIDE = """
 ```sh
@@ -57,6 +63,13 @@ def test_the_selection_covers_repeated_options_and_widespread_pairs() -> None:
     assert coverage.select(singles, pairs[:1], {Kind.COMPOSE: 2}) == singles[:1]
 
 
+def test_the_result_of_a_file_that_is_gone_is_ignored(tmp_path: Path) -> None:
+    present, gone = service("a", "tty: true"), service("b", "tty: true")
+    for case in (present, gone):
+        (tmp_path / f"{case.name}.json").write_bytes(msgspec.json.encode(Result(case, Outcome(), Outcome())))
+    assert list(saved_results(tmp_path, [present])) == [present]
+
+
 @pytest.mark.parametrize("path", ["/etc", "/dev/../etc", "//etc", "../../etc"])
 def test_a_path_of_the_host_is_redirected(path: str) -> None:
     assert Needs().redirect(path) == f"{REDIRECTED}/etc"
@@ -96,3 +109,41 @@ def test_a_tamed_dockerfile_has_no_other_image_frontend_or_entitlement() -> None
     assert f"FROM {BUILD_BASE}" in tamed.text()
     assert not any(word in tamed.text() for word in ("evil", "insecure", "host"))
     assert tamed.sources == ["b"]
+
+
+def baked(targets: dict[str, dict[str, Any]], folder: Path) -> dict[str, dict[str, Any]]:
+    """Tame the targets of a file in `folder/repository`, and return them with the texts of their Dockerfiles."""
+    repository, project = folder / "repository", folder / "project"
+    repository.mkdir()
+    project.mkdir()
+    printed = {name: {"context": ".", "dockerfile": "Dockerfile"} | target for name, target in targets.items()}
+    TamedBake(printed, repository, repository).write(project)
+    tamed = json.loads((project / "docker-bake.json").read_text())["target"]
+    return {name: target | {"text": Path(target["dockerfile"]).read_text()} for name, target in tamed.items()}
+
+
+def test_a_tamed_bake_file_only_loads_images_that_it_builds_from_its_repository(tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    lists = ("tags", "output", "cache-from", "cache-to", "secret", "ssh", "entitlements", "attest", "policy")
+    hostile = {key: ["evil"] for key in lists} | {
+        "dockerfile-inline": "FROM base\nCOPY --from=files /a /\n",
+        "args": {"BUILDKIT_SYNTAX": "evil", "HOME": "${homedir()}"},
+        "contexts": {"base": "docker-image://evil", "files": "/evil"},
+        "network": "evil",
+    }
+    outside = {"a": {"context": ".."}, "b": {"dockerfile": "../Dockerfile"}, "c": {"context": "https://evil/a.git"}}
+    (tamed,) = baked({"app": hostile} | outside, tmp_path).values()
+    assert "evil" not in str(tamed)
+    assert (tamed["network"], tamed["output"], tamed["args"]) == ("none", ["type=docker"], {"HOME": "$${homedir()}"})
+
+
+def test_a_target_makes_the_files_that_another_takes_from_it(tmp_path: Path) -> None:
+    app = {
+        "dockerfile-inline": "ARG TOOLS\nFROM alpine\nCOPY --from=$${TOOLS} /out/tool /\n",
+        "args": {"TOOLS": "tools"},
+        "contexts": {"tools": "target:compiler"},
+    }
+    tamed = baked({"compiler": {"dockerfile-inline": "FROM golang\n"}, "app": app}, tmp_path)
+    assert tamed["app"]["contexts"] == {"target-0": "target:compiler"}
+    assert "COPY --from=target-0 /out/tool /" in tamed["app"]["text"]
+    assert "/out/tool" in tamed["compiler"]["text"]
