@@ -74,6 +74,6 @@ def test_the_log_records_its_archiving_and_verifies(
     _, copied, marks = both
     assert main(["--log", str(copied), "log", "--all", "--since", str(marks["end"])]) == 0
     output = capsys.readouterr().out
-    assert "sealed, up to @12" in output
+    assert "sealed, up to @13" in output
     assert "the archive reactor" in output
     assert main(["--log", str(copied), "verify"]) == 0

@@ -67,10 +67,10 @@ def test_log_filters_by_object_actor_name_time_and_number(replay: Replay) -> Non
     assert len(replay.lines("log", "--name", "container.exited")) == 2
     assert [event["position"] for event in replay.lines("log", "-n", "3")][-1] == replay.marks["end"]
     assert len(replay.lines("log", "-n", "3")) == 3
-    middle = replay.lines("log", "--since", "@10", "--until", "@12")
-    assert [event["position"] for event in middle] == [10, 11, 12]
+    middle = replay.lines("log", "--since", "@11", "--until", "@13")
+    assert [event["position"] for event in middle] == [11, 12, 13]
     by_time = replay.lines("log", "--since", middle[0]["time"], "--until", middle[-1]["time"])
-    assert [event["position"] for event in by_time] == [10, 11, 12]
+    assert [event["position"] for event in by_time] == [11, 12, 13]
     assert replay.lines("log", "--until", "2000-01-01") == []
     correlation = middle[0]["correlation"]
     assert {event["correlation"] for event in replay.lines("log", "--correlation", correlation)} == {correlation}

@@ -49,9 +49,9 @@ def ask(log: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Asked]:
 def rewrite(log: Path) -> None:
     """Change one event and compute the whole chain again, like an attacker who knows the format."""
     with sqlite3.connect(log) as database:
-        database.execute("UPDATE stored_events SET state=replace(state, 'uid=1000', 'uid=1001') WHERE rowid=9")
-        state = bytes(database.execute("SELECT CAST(state AS BLOB) FROM stored_events WHERE rowid=9").fetchone()[0])
-        database.execute("UPDATE stored_events SET state=? WHERE rowid=9", (state,))
+        database.execute("UPDATE stored_events SET state=replace(state, 'uid=1000', 'uid=1001') WHERE rowid=10")
+        state = bytes(database.execute("SELECT CAST(state AS BLOB) FROM stored_events WHERE rowid=10").fetchone()[0])
+        database.execute("UPDATE stored_events SET state=? WHERE rowid=10", (state,))
         rows = database.execute(
             "SELECT originator_id, originator_version, topic, state FROM stored_events ORDER BY rowid"
         ).fetchall()
@@ -127,7 +127,7 @@ def test_no_key_is_created_beside_a_copy(log: Path, tmp_path: Path, capsys: pyte
 
 def test_the_head_of_a_damaged_log_is_not_signed(log: Path, ask: Asked) -> None:
     with sqlite3.connect(log) as database:
-        database.execute("UPDATE stored_events SET originator_version=77 WHERE rowid=9")
+        database.execute("UPDATE stored_events SET originator_version=77 WHERE rowid=10")
     database.close()
     assert ask("head") == (1, "")
 
