@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
@@ -37,6 +38,19 @@ def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool)
     return not only_dangling or images.is_dangling(state.image_id)
 
 
+def children_first(images: Images) -> list[ImageState]:
+    """Return all images in the order of a prune. A parent cannot be deleted while it has a child."""
+    order: list[ImageState] = []
+    children = Counter(image.parent for image in images)
+    for leaf in [image for image in images if not children[image.image_id]]:
+        state: ImageState | None = leaf
+        while state is not None and not children[state.image_id]:
+            order.append(state)
+            children[state.parent] -= 1
+            state = images.get(state.parent)
+    return order
+
+
 class ImagePrune:
     """Prunes a copy of the images, step by step as `ImageRemovals.prune` does."""
 
@@ -47,7 +61,7 @@ class ImagePrune:
 
     def removals(self, matches: Callable[[ImageState], bool], *, only_dangling: bool) -> Iterator[Removal]:
         """Yield each removal, after it has been applied to the copy."""
-        for listed in self._images:
+        for listed in children_first(self._images):
             state = self._images.get(listed.image_id)
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
                 continue

@@ -26,7 +26,7 @@ from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.planning.image.removal import Removal, RemovalPlans
-from engine.planning.prune import ImagePrune, is_prunable_image
+from engine.planning.prune import ImagePrune, children_first, is_prunable_image
 from engine.planning.rollback.targets import ObjectKey, deployed_objects, is_used_by_rollback
 from engine.planning.undo import keeping
 from engine.reactors.image.reactor import ImageReactor
@@ -98,7 +98,7 @@ class ImageRemovals:
             images = self._store.views.images
             all_records: list[Record] = []
             reclaimed_bytes = 0
-            async for listed in Yielding(images):
+            async for listed in Yielding(children_first(images)):
                 state = images.get(listed.image_id)  # The list is as old as the prune.
                 if state is None or not is_prunable_image(state, images, only_dangling=only_dangling):
                     continue

@@ -23,6 +23,7 @@ from engine.operations.disk.watch import interval_s
 from engine.planning import disk
 from engine.planning.image.names import change_names
 from engine.planning.image.removal import RemovalPlans
+from engine.planning.prune import ImagePrune
 from engine.projections.image_uses import ImageUse
 from engine.projections.views import Views
 from tests.support.parts.views import views
@@ -159,3 +160,12 @@ def test_durations_can_be_given_in_days() -> None:
 def test_invalid_settings_are_refused(settings: dict[str, str]) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(settings, DiskConfig)
+
+
+def test_one_prune_removes_a_tagged_parent_with_its_child(views: Views) -> None:
+    add_image(views, "parent")
+    add_image(views, "child", "parent", "child", parent="parent")
+    tags = {f"docker.io/library/{name}:latest": image_alone(ImageID(name)) for name in ("parent", "child")}
+    views.images.rehearse(change_names(views.images, tags, at=0))
+    removals = ImagePrune(views.images, views.containers).removals(lambda _: True, only_dangling=False)
+    assert [(removal.image.image_id, removal.delete) for removal in removals] == [("child", True), ("parent", True)]
