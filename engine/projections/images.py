@@ -20,7 +20,7 @@ from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.image.manifest import ABSENT, ManifestState
 from engine.aggregates.image.name import ImageNameState
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
-from engine.aggregates.values.image.platform import Platform, fallbacks, rank
+from engine.aggregates.values.image.platform import Platform, fallbacks, rank, with_stated_variant
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target, image_alone
 from engine.lib.errors import Reason, Rejected
@@ -259,7 +259,8 @@ class Images(_Part[ImageState]):
             image = self._image_of(entry)
             if image is not None and image.image_id not in target.without:
                 manifest = self._manifests.get(entry.digest)
-                platform = _platform_in(entry, image)
+                assert image.platform is not None, "an image that is there has a platform"
+                platform = with_stated_variant(image.platform, entry.platform)
                 choices.append(Resolved(target=target, index=index, manifest=manifest, image=image, platform=platform))
         return choices
 
@@ -452,15 +453,6 @@ class Images(_Part[ImageState]):
             if source.endswith(f"@{index.descriptor.digest}")
         )
         return state.sources.union(index_sources)
-
-
-def _platform_in(entry: Entry, image: ImageState) -> Platform:
-    """Take only the variant from an index. Often nothing else tells arm/v6 from arm/v7."""
-    assert image.platform is not None, "an image that is there has a platform"
-    stated = entry.platform
-    if stated is None or not stated.variant or stated.architecture != image.platform.architecture:
-        return image.platform
-    return replace(image.platform, variant=stated.variant)
 
 
 def _parents_of(state: ImageState | None) -> tuple[str, ...]:

@@ -23,9 +23,8 @@ from engine.aggregates.values.image.manifest import (
     ImageIndex,
     parse_image_config,
     parse_manifest,
-    with_stated_variant,
 )
-from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.platform import Platform, fallbacks, with_stated_variant
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import Documents, StoredManifest
 from engine.drivers.interfaces.storage import LoadedImage, StoredLayer, chunks_of
@@ -131,7 +130,7 @@ class ImageLoader:
         for image in loaded:
             config = parse_image_config(await self._blobs.read(image.config.digest))
             documents = await self._documents(image)
-            platform = with_stated_variant(config, _stated_platform(image, documents)).platform
+            platform = with_stated_variant(config.platform, _stated_platform(image, documents))
             blobs = [layer.blob for layer in image.layers]
             layers = await self._unpack_layers(
                 config, blobs, hold, transfer, ignore_progress if request.quiet else emit

@@ -36,9 +36,8 @@ from engine.aggregates.values.image.manifest import (
     choose,
     parse_image_config,
     parse_manifest,
-    with_stated_variant,
 )
-from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.platform import Platform, fallbacks, with_stated_variant
 from engine.aggregates.values.image.reference import TAG, Reference
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, StoredManifest
 from engine.drivers.interfaces.registry import RemoteManifest
@@ -218,6 +217,8 @@ class ImagePuller:
             if lease_releases:
                 self._holds.request_collection()  # an earlier attempt may have fetched other content
         await emit(progress.status(f"Digest: {digest}"))
+        if mismatch := _mismatch(request, image.platform, resolved.platform):  # A single manifest offers no choice.
+            await emit(progress.status(f"WARNING: {mismatch}"))
         return image_id, is_new
 
     def _is_new(self, image_id: ImageID, reference: Reference) -> bool:
@@ -238,6 +239,7 @@ class ImagePuller:
             inner = replace(request.reference, tag="", digest=chosen.descriptor.digest)
             stored = await self._stored_manifest(chosen.descriptor.digest) if unchanged else None
             remote = stored or await self._registry.manifest(inner, request.credentials)
+            _check_size(chosen.descriptor, len(remote.body))
             parsed = parse_manifest(remote.body, remote.descriptor.media_type)
             if isinstance(parsed, ImageIndex):
                 raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
@@ -337,14 +339,8 @@ class ImagePuller:
     def _check(self, request: PullRequest, resolved: RemoteDocuments, config: ImageConfig) -> None:
         check_config(config, len(resolved.manifest.layers))
         check_layer_types(resolved.manifest)
-        requested = request.platform
-        platform = with_stated_variant(config, resolved.platform).platform
-        if requested is not None and not request.is_preferred and platform.normalized not in fallbacks(requested):
-            raise Rejected(
-                Reason.NOT_FOUND,
-                f"image with reference {request.reference.familiar} was found but its platform "
-                f"({platform}) does not match the specified platform ({requested})",
-            )
+        if resolved.index is not None and (mismatch := _mismatch(request, config.platform, resolved.platform)):
+            raise Rejected(Reason.NOT_FOUND, mismatch)
 
     async def _find_complete(self, image_id: ImageID, hold: Hold) -> ImageState | None:
         """Return the image if it already exists and is complete.
@@ -361,6 +357,17 @@ class ImagePuller:
             if await self._layers.lookup(chain_id) is None:
                 return None
         return state
+
+
+def _mismatch(request: PullRequest, own: Platform, stated: Platform | None) -> str:
+    """Return a message if an image is not for the requested platform, and otherwise ""."""
+    platform = with_stated_variant(own, stated)
+    if request.platform is None or request.is_preferred or platform.normalized in fallbacks(request.platform):
+        return ""
+    return (
+        f"image with reference {request.reference.familiar} was found but its platform ({platform}) does not match "
+        f"the specified platform ({request.platform})"
+    )
 
 
 def _check_size(descriptor: Descriptor, size: int) -> None:

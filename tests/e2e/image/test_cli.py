@@ -56,9 +56,9 @@ async def test_pull_all_tags_by_digest_and_for_another_platform(tmp_path: Path) 
         await docker("rmi", f"{name}:one", f"{name}:two")
         await docker("pull", f"{name}@{manifest_digest}")
         assert await docker("images", "-a", "--digests", "--format", "{{.Digest}}") == manifest_digest
-        assert "does not match the specified platform" in await docker(
-            "pull", "--platform", OTHER_PLATFORM, f"{name}:one", fails=True
-        )
+        output = await docker("pull", "--platform", OTHER_PLATFORM, f"{name}:one")
+        assert "WARNING: image with reference" in output
+        assert "does not match the specified platform" in output
 
 
 @pytest.mark.slow

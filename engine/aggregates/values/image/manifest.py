@@ -232,17 +232,6 @@ def choose(index: ImageIndex, platform: Platform) -> IndexEntry:
     )
 
 
-def with_stated_variant(config: ImageConfig, stated: Platform | None) -> ImageConfig:
-    """Return a configuration with the variant that its index states, if it has none and would imply another one.
-
-    Often only the index tells arm/v6 from arm/v7, or amd64/v3 from amd64.
-    """
-    if stated is None or config.variant or stated.architecture != config.architecture:
-        return config
-    completed = replace(config, variant=stated.variant)
-    return config if completed.platform.normalized == config.platform.normalized else completed
-
-
 def render_manifest(config: Descriptor, layers: Sequence[Descriptor]) -> bytes:
     """Return a Docker schema 2 manifest for an image that came without one, with the same bytes as dockerd's."""
     return _render(DOCKER_MANIFEST, replace(config, media_type=DOCKER_CONFIG), layers)

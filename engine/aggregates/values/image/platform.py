@@ -102,6 +102,13 @@ def rank(platform: Platform | None, host: Platform) -> int:
     return runnable.index(platform.normalized)
 
 
+def with_stated_variant(own: Platform, stated: Platform | None) -> Platform:
+    """Return an image's platform with the variant that its index states. Often only that tells arm/v6 from arm/v7."""
+    if stated is None or not stated.variant or stated.architecture != own.architecture:
+        return own
+    return msgspec.structs.replace(own, variant=stated.variant)
+
+
 def _level(variant: str) -> int:
     """Return 7 for `v7`, and 0 without a level.
 
