@@ -40,7 +40,7 @@ from tests.twin.images.commands import (
     Undone,
     reference,
 )
-from tests.twin.images.names import Name, observe_names
+from tests.twin.images.names import NEW, Name, observe_names
 from tests.twin.images.origins import Origins
 from tests.twin.images.registry import ADDRESS, Registry
 from tests.twin.twins import DivergedError, Twins
@@ -172,9 +172,17 @@ class Judge:
             return False
         image_id, target = reference(self._ishmael, command.name, by), self._dockers[command.name].id
         others = [name for name in self._ishmaels if self._dockers[name].id != target]
+        if self._has_digests_of_other_targets(image_id, command.name):
+            return True
         if isinstance(command, Rescue):  # An image that has lost its name may be a platform of another one.
             return any(image_id == reference(self._ishmael, name, by) for name in others for by in _IDS)
         return by == "platform id" or any(self._ishmaels[name].id == image_id for name in others)
+
+    def _has_digests_of_other_targets(self, image_id: str, name: str) -> bool:
+        """Whether an earlier pull or push has left an image a repository digest that is not the name's target."""
+        digests = (digest for row in self._ishmael.rows() if row["Id"] == image_id for digest in row["RepoDigests"])
+        document = self._ishmaels[name].document
+        return document != NEW and any(not digest.endswith(self._ishmaels[name].target) for digest in digests)
 
     def _is_unlisted(self, document: str, platform: str) -> bool:
         """Whether a platform can run older variants, and the document has no entry for it."""
@@ -231,7 +239,7 @@ class Judge:
             return False
         topic = f"images.names.{name}[{docker.document}]"
         manifests = [
-            {manifest: self._origins.of(manifest, docker.document) for manifest in state.manifests}
+            {manifest: self._origins.of(manifest, name, docker.document) for manifest in state.manifests}
             for state in (docker, ishmael)
         ]
         self._twins.compare(f"{topic}.manifests", *manifests)
@@ -253,15 +261,12 @@ class Judge:
             raise DivergedError(topic)
 
     def _check_removal(self, command: Removal, before: Mapping[str, Name]) -> None:
-        """Check that the names that remain have lost nothing, and that an id has taken only its own names along.
-
-        A platform is removed from an index, and so from all names that refer to that very index.
-        """
+        """Check that the names that remain have lost nothing, and that an id has taken only its own names along."""
         spared = [name for name in before if name in self._ishmaels]
         if isinstance(command, Remove) and command.name in before:
             given = before[command.name]
             if command.platform:
-                spared = [name for name in before if before[name].target != given.target]
+                spared = [name for name in before if name != command.name]
             elif command.by == "id":
                 spared = [name for name in before if name in spared or before[name].id != given.id]
         after = {name: self._ishmaels[name].saved for name in spared if name in self._ishmaels}

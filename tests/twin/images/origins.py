@@ -31,8 +31,9 @@ class Origins:
                 document = self._documents[command.name]
                 image = self._catalog.manifests(document, command.platform)[0].partition(".")[0]
                 removed = {each for each in self._catalog.manifests(document) if each.partition(".")[0] == image}
-                self._removed = {document: removed}
-                self._brought[document] = self._brought.get(document, set()) - removed
+                self._removed = {command.name: removed}
+                if list(self._documents.values()).count(document) == 1:  # Otherwise the engine's other names keep it.
+                    self._brought[document] = self._brought.get(document, set()) - removed
         self._documents = {name: state.document for name, state in names.items()}
         for document in self._brought.keys() - self._documents.values():
             del self._brought[document]
@@ -40,9 +41,9 @@ class Origins:
     def _bring(self, document: str, platform: str | None) -> None:
         self._brought.setdefault(document, set()).update(self._catalog.manifests(document, platform))
 
-    def of(self, manifest: str, document: str) -> str:
+    def of(self, manifest: str, name: str, document: str) -> str:
         """Return why a name that refers to the document has the manifest."""
-        if manifest in self._removed.get(document, ()):
+        if manifest in self._removed.get(name, ()):
             return "just removed"
         if not self._catalog.entries(document) or manifest not in self._catalog.manifests(document):
             return "its own"
