@@ -110,14 +110,18 @@ class RemovalPlans:
     def _by_digest(self, resolved: Resolved, force: bool) -> Removal:
         """Like `_by_id`, but the image stays with its tags that refer to something else."""
         state = resolved.image
-        listed = self._images.names_of(state.image_id)
         digest = resolved.target.digest
-        names = Names.of(name for name in listed.all if self._images.resolve(name).target.digest == digest)
-        if names.tags == listed.tags:
-            return self._by_id(state, force)
+        leading = self._images.names_leading_to(state.image_id).all
+        names = Names.of(name for name in leading if self._images.resolve(name).target.digest == digest)
         if not force and len(names.tags) > 1:
             raise Conflict(digest, "image is referenced in multiple repositories").refusal()
-        return Removal(image=state, names=names.all, delete=False)
+        if not set(names.tags).issuperset(self._images.names_of(state.image_id).tags):
+            return Removal(image=state, names=names.all, delete=False)
+        removal = self._by_id(state, force)
+        if removal.image.image_id != state.image_id:
+            return removal
+        all_names = Names.of({*removal.names, *names.all}).all  # Some may be listed for another platform.
+        return replace(removal, names=all_names, delete=not self._has_other_names(state, all_names))
 
     def _by_name(self, resolved: Resolved, text: str, force: bool) -> Removal:
         """Remove one name, and the repository's digests if this was its last tag.

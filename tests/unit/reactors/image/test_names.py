@@ -12,9 +12,9 @@ from engine.aggregates.values.image.descriptor import OCI_INDEX
 from engine.config.daemon import DaemonConfig
 from engine.reactors.image import attestations
 from tests.support.images import OTHER_PLATFORM, TestImage, digest, image_of
-from tests.support.parts.transfers import REPOSITORY, pull, push
+from tests.support.parts.transfers import REPOSITORY, TOP, pull, push
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
-from tests.unit.reactors.image.test_indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi
+from tests.unit.reactors.image.test_indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
 
 pytestmark = pytest.mark.root
 
@@ -158,3 +158,15 @@ async def test_an_image_that_has_lost_its_last_name_pushes_the_same_digest(tmp_p
         await engine.ask("POST", f"/images/{FOREIGN.image_id}/tag?repo={REPOSITORY}")
         assert (await engine.ask("GET", f"/images/{REPOSITORY}/json"))[1]["Id"] == FOREIGN.image_id
         assert (await push(engine))[-1]["aux"]["Digest"] == index
+
+
+async def test_the_digest_of_an_index_stands_for_names_that_mean_different_platforms(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = registry.push_index(NAME, "latest", {OTHER_PLATFORM: FOREIGN, "linux/s390x": on("s390x", TOP)})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
+        await engine.ask("POST", "/images/multi/tag?repo=second")
+        await engine.lines("POST", pull("multi", platform="linux/s390x"))
+        assert (await engine.ask("DELETE", f"/images/{index}"))[0] == 409
+        assert (await engine.ask("DELETE", f"/images/{index}?force=1"))[0] == 200
+        assert await is_empty(engine)
