@@ -127,6 +127,8 @@ class Judge:
         elif isinstance(command, Tag) and has_shared_id and ishmael["status"] == OK:
             self._check_image_alone(command, before)
         self._compare_outcomes(topic, docker, ishmael)
+        if isinstance(command, Pull | Load) and OK not in (docker["status"], ishmael["status"]):
+            self._check_refusal(command, before)
         is_excused = has_shared_id or (docker["status"] == OK) != (ishmael["status"] == OK)
         self._compare_names(self._names_changed_by(command, before) if is_excused else ())
 
@@ -197,6 +199,8 @@ class Judge:
                 return command.documents
             case Tag() | Rescue() | Build() | Commit():
                 return [command.new_name]
+            case Remove(platform=platform) if platform:  # dockerd takes it from all names.
+                return before
             case _:
                 return [name for name in before if name not in self._dockers or name not in self._ishmaels]
 
@@ -219,7 +223,9 @@ class Judge:
         for name in sorted({*self._dockers, *self._ishmaels}):
             docker, ishmael = self._dockers.get(name), self._ishmaels.get(name)
             if name in excused:
-                is_same = docker and ishmael and docker.manifests == ishmael.manifests
+                is_same = (
+                    docker and ishmael and (docker.document, docker.manifests) == (ishmael.document, ishmael.manifests)
+                )
             else:
                 is_same = self._compare_name(name, docker, ishmael)
             if not is_same:
@@ -229,6 +235,7 @@ class Judge:
             self._twins.counts["names removed after a difference"] += len(different)
             self._both(lambda client: [client.remove(name, force=True) for name in different])
             self._observe()
+            self._origins.note(None, self._dockers)
             self._expect("rmi", {"left": []}, {"left": [name for name in different if name in self._ishmaels]})
             self._compare_names(())
 
@@ -271,6 +278,16 @@ class Judge:
                 spared = [name for name in before if name in spared or before[name].id != given.id]
         after = {name: self._ishmaels[name].saved for name in spared if name in self._ishmaels}
         self._expect("spared", {name: before[name].saved for name in spared}, after)
+
+    def _check_refusal(self, command: Pull | Load, before: Mapping[str, Name]) -> None:
+        """Check that a failure has changed no name, except for the complete images of an archive with several."""
+        loaded = command.documents if isinstance(command, Load) and len(command.documents) > 1 else ()
+        expected, found = (
+            {name: state.target for name, state in names.items() if name not in loaded}
+            for names in (before, self._ishmaels)
+        )
+        self._expect("refusal", expected, found)
+        self._twins.history.append("# Both refuse that pull or load.")
 
     def _check_image_alone(self, command: Tag, before: Mapping[str, Name]) -> None:
         """Check that a shared id has brought no image that its name did not have."""

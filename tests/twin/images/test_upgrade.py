@@ -28,10 +28,16 @@ from tests.twin.images.registry import registry_for
 pytestmark = [pytest.mark.root, only_in_trial("upgrade")]
 
 
-def _as_keys(outcome: Outcome) -> dict[str, object]:
-    """Return a key for each manifest that was saved or pushed, so that further ones are no loss."""
+def _as_keys(outcome: Outcome, *, only_images: bool = False) -> dict[str, object]:
+    """Return a key for each manifest that was saved or pushed, so that further ones are no loss.
+
+    With `only_images`, an index and its attestations do not count. `docker save --platform` writes only the image's
+    manifest, as with dockerd, whereas version 0.5 wrote the index of an image that had attestations.
+    """
     if outcome["status"] != OK:
         return {}
+    if only_images:
+        return dict.fromkeys((manifest for manifest in outcome["manifests"] if "attestation" not in manifest), "sent")
     keys = [*outcome["manifests"], *([] if outcome["top"] in outcome["manifests"] else [outcome["top"]])]
     return dict.fromkeys(keys, "sent")
 
@@ -46,7 +52,7 @@ def _holdings(client: ImageClient) -> dict[str, Any]:
         for platform in platforms:
             holdings[name][platform or "default"] = {
                 "run": client.run(name, platform).get("image", ABSENT),
-                "save": _as_keys(client.save(name, platform)),
+                "save": _as_keys(client.save(name, platform), only_images=platform != DEFAULT),
                 "push": _as_keys(client.push(name, platform)),
             }
     return holdings
