@@ -176,14 +176,15 @@ class ImageRemovals:
         `needs_space` is set by a prune.
         """
         store = self._store
+        if (chosen := plan()) is None:
+            return []
+        terms = await self._retention.terms_for(cause, (ObjectKind.IMAGE, chosen.image.image_id))
         async with self._images.registrar.names_lock:
-            removal = plan()
+            removal = plan()  # Names and users may have changed since the first plan.
             if removal is None or not (removal.names or removal.narrowed or removal.delete):
                 return []
             state = removal.image
-            removed = (ObjectKind.IMAGE, state.image_id)
-            is_deployed = removed in self._deployed_objects()
-            terms = await self._retention.terms_for(cause, removed)
+            is_deployed = (ObjectKind.IMAGE, state.image_id) in self._deployed_objects()
             if needs_space and self._is_in_use(state):
                 return []
             platforms = self._plans.platforms_of(removal.names)
