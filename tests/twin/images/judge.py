@@ -58,6 +58,11 @@ def _existence(name: Name | None) -> str:
     return "with images" if name.images else "without images"
 
 
+def _effect(before: Mapping[str, Name], after: Mapping[str, Name]) -> str:
+    is_changed = any(name not in before or before[name].target != state.target for name, state in after.items())
+    return "sets a name" if is_changed else "sets no name"
+
+
 class Judge:
     """One history, which begins with two empty daemons."""
 
@@ -118,7 +123,7 @@ class Judge:
         """Compare the outcomes of a command that may have changed names, and then the names."""
         if isinstance(command, Pull) and docker["status"] == OK:
             self._complete_dockers_pull(command)
-        before = self._ishmaels
+        dockers_before, before = self._dockers, self._ishmaels
         self._observe()
         self._origins.note(command if docker["status"] == OK else None, self._dockers)
         has_shared_id = f"[{SHARED_ID}]" in topic
@@ -127,9 +132,11 @@ class Judge:
         elif isinstance(command, Tag) and has_shared_id and ishmael["status"] == OK:
             self._check_image_alone(command, before)
         self._compare_outcomes(topic, docker, ishmael)
-        if isinstance(command, Pull | Load) and OK not in (docker["status"], ishmael["status"]):
-            self._check_refusal(command, before)
-        is_excused = has_shared_id or (docker["status"] == OK) != (ishmael["status"] == OK)
+        has_failed = isinstance(command, Pull | Load) and OK not in (docker["status"], ishmael["status"])
+        if has_failed:
+            effects = (_effect(dockers_before, self._dockers), _effect(before, self._ishmaels))
+            self._twins.compare(f"{topic}.failure", *effects)
+        is_excused = has_failed or has_shared_id or (docker["status"] == OK) != (ishmael["status"] == OK)
         self._compare_names(self._names_changed_by(command, before) if is_excused else ())
 
     def _observe(self) -> None:
@@ -278,16 +285,6 @@ class Judge:
                 spared = [name for name in before if name in spared or before[name].id != given.id]
         after = {name: self._ishmaels[name].saved for name in spared if name in self._ishmaels}
         self._expect("spared", {name: before[name].saved for name in spared}, after)
-
-    def _check_refusal(self, command: Pull | Load, before: Mapping[str, Name]) -> None:
-        """Check that a failure has changed no name, except for the complete images of an archive with several."""
-        loaded = command.documents if isinstance(command, Load) and len(command.documents) > 1 else ()
-        expected, found = (
-            {name: state.target for name, state in names.items() if name not in loaded}
-            for names in (before, self._ishmaels)
-        )
-        self._expect("refusal", expected, found)
-        self._twins.history.append("# Both refuse that pull or load.")
 
     def _check_image_alone(self, command: Tag, before: Mapping[str, Name]) -> None:
         """Check that a shared id has brought no image that its name did not have."""
