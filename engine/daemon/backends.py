@@ -57,7 +57,6 @@ def create_backends(
     networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
     snapshots = reactors.snapshot_operations
     volumes = VolumeOperations(store, settings, reactors.volumes, snapshots, retention, sizes, reactors.dry_runs)
-    pruner = _container_pruner(store, reactors)
     consoles = Consoles(drivers.streams)
     return Backends(
         store=store,
@@ -69,7 +68,7 @@ def create_backends(
         client_identifier=drivers.client_identifier,
         creation=CreateOperations(store, reactors.creator, swarm, reactors.deployments, drivers.networks),
         containers=reactors.container_operations,
-        container_pruner=pruner,
+        container_pruner=ContainerPruner(store, reactors.container_operations, sizes, reactors.dry_runs),
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
@@ -87,7 +86,6 @@ def create_backends(
         successors=SuccessorRemover(
             store,
             reactors.container_operations,
-            pruner,
             networks,
             volumes,
             retention,
@@ -115,11 +113,6 @@ def _start_sampler(store: StateStore, drivers: Drivers, nursery: trio.Nursery) -
     sampler = StatsSampler(drivers.meter, drivers.host, store.views.containers, render_stats)
     run_forever(nursery, "sampling", sampler.run)
     return sampler
-
-
-def _container_pruner(store: StateStore, reactors: Reactors) -> ContainerPruner:
-    awaits_start = reactors.containers.awaits_start_at_boot
-    return ContainerPruner(store, reactors.container_operations, reactors.sizes, reactors.dry_runs, awaits_start)
 
 
 def _container_files(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerFiles:

@@ -61,6 +61,7 @@ from engine.lib.entropy import Entropy
 from engine.lib.errors import LogDamaged
 from engine.lib.file_patterns import matching
 from engine.operations.refusals import Refusals
+from engine.planning.claims import Claims
 from engine.planning.host_profile import HostProfile
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
@@ -259,6 +260,7 @@ class Engine:
         self.store = StateStore(
             log=log,
             views=views,
+            claims=Claims(views, log),
             vault=vault,
             clock=self._clock,
             steady_clock=steady_clock,

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 import trio
 
+from engine.aggregates.kept import ObjectKind
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.builder.loader import BuilderLoader, LoadBuilder
 from engine.builder.solver.processes import StepProcesses
@@ -47,6 +49,7 @@ from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.undo.workflow import UndoWorkflow
 from engine.operations.volume.snapshots import SnapshotOperations
+from engine.planning.rollback.targets import ObjectKey
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.kept_files import KeptFileReactor
 from engine.reactors.network.group import NetworkReactorGroup
@@ -124,6 +127,7 @@ class Reactors:
         self._create_operations(nursery, adjuster)
         self._create_swarm_and_builder(describe_node, loaders)
         self.containers = ContainerReactors(store, settings, drivers, self.parts, self.retention, self._other_ended)
+        store.claims.holders.append(self._is_held_by_boot)
         self._create_recovery()
         self._networks = self._network_reactors()
         self._create_workflows()
@@ -177,6 +181,11 @@ class Reactors:
             store, plugin_drivers(drivers), config, host, self.images.enforcer, self.parts.specs
         )
         self._kept_files = KeptFileReactor(store, drivers.kept_files, self.parts.storage, self.images, self.placements)
+
+    def _is_held_by_boot(self, key: ObjectKey) -> bool:
+        """On a slow host, the API answers before all restart policies have had their turn."""
+        kind, name = key
+        return kind is ObjectKind.CONTAINER and self.containers.awaits_start_at_boot(ContainerID(name))
 
     def _create_operations(self, nursery: trio.Nursery, adjuster: ContainerAdjuster) -> None:
         """Create the operations that the API shares with the workflows and the swarm."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol, TypeVar
 
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
@@ -47,4 +47,4 @@ class EventLog(EventReader, Protocol):
     @property
     def commits(self) -> Commits: ...
 
-    async def execute(self, *commands: Command, cause: Cause) -> Committed: ...
+    async def execute(self, *commands: Command, cause: Cause, check: Callable[[], None] | None = None) -> Committed: ...

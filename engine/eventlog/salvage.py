@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote
@@ -156,7 +156,7 @@ class ReadOnlyLog:
     def close(self) -> None:
         self._recorder.close()
 
-    async def execute(self, *commands: Command, cause: Cause) -> NoReturn:
+    async def execute(self, *commands: Command, cause: Cause, check: Callable[[], None] | None = None) -> NoReturn:
         raise self._refusal()
 
     def read(self, after: int, limit: int) -> list[Recorded]:

@@ -25,6 +25,7 @@ from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.lib.entropy import Entropy
 from engine.lib.errors import StuckError
+from engine.planning.claims import Claims
 from engine.projections.views import Views
 
 S = TypeVar("S")
@@ -36,6 +37,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         views: The projections of the log.
+        claims: The reasons to keep objects.
         vault: The keys of the log's encrypted values.
         clock: The source of the times in commands.
         steady_clock: The time by which kept objects and snapshots expire (`SteadyTime`).
@@ -46,6 +48,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
 
     log: EventLog
     views: Views
+    claims: Claims
     vault: Vault
     clock: Clock
     steady_clock: Clock
@@ -103,14 +106,17 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
         cause = Cause(actor=f"reactor:{reactor}", correlation=correlation, causation=causation)
         return await self.log.execute(*commands, cause=cause)
 
-    async def execute_in_batches(self, commands: Sequence[Command], cause: Cause) -> list[Recorded]:
+    async def execute_in_batches(
+        self, commands: Sequence[Command], cause: Cause, check: Callable[[], None] | None = None
+    ) -> list[Recorded]:
         """Execute any number of independent commands, and return their events.
 
         One transaction for thousands of them would keep the event loop for long. After an error, earlier batches stay.
         """
         recorded: list[Recorded] = []
         for start in range(0, len(commands), BATCH_COMMANDS):
-            recorded += (await self.log.execute(*commands[start : start + BATCH_COMMANDS], cause=cause)).recorded
+            batch = commands[start : start + BATCH_COMMANDS]
+            recorded += (await self.log.execute(*batch, cause=cause, check=check)).recorded
         return recorded
 
     async def record_outcome(self, *commands: Command, cause: Cause) -> None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Cause
 from engine.eventlog.store import StateStore
+from engine.planning.claims import Claims
 from engine.planning.undo.removals import is_same_command
 from engine.projections.containers import Containers
 
@@ -35,15 +36,15 @@ class DryRuns:
     def note(self, cause: Cause, container_ids: Iterable[str]) -> None:
         self._latest.appendleft(_DryRun(cause, self._store.clock.now_ns(), frozenset(container_ids)))
 
-    def containers_for(self, cause: Cause, *, dry_run: bool) -> Containers:
-        """Return the containers that a prune must respect. A dry run leaves out those that its command would remove."""
+    def claims_for(self, cause: Cause, *, dry_run: bool) -> Claims:
+        """Return the claims that a prune must respect. A dry run ignores containers that its command would remove."""
         now_ns = self._store.clock.now_ns()
         same = (run for run in self._latest if dry_run and is_same_command(run.cause, cause, now_ns - run.at))
         gone = next((run.container_ids for run in same), frozenset())
         if not gone:
-            return self._store.views.containers
+            return self._store.claims
         remaining = Containers()
         for state in self._store.views.containers:
             if state.container_id not in gone:
                 remaining.settle(CONTAINER.stream(state.container_id), state)
-        return remaining
+        return self._store.claims.assuming(containers=remaining)

@@ -16,6 +16,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import timestamps
 from engine.operations.filters import Filters
+from engine.planning.claims import Deleter
 
 PRUNE_FILTERS = frozenset({"until", "label", "label!", "dry-run"})
 PROTECTED = "protected"
@@ -48,9 +49,13 @@ def is_dry_run(filters: Filters) -> bool:
     return filters.boolean("dry-run", default=False)
 
 
-def passes_protection(filters: Filters, name: str, *, is_protected: bool) -> bool:
-    """Return whether a prune may remove a container or a volume."""
-    return name in filters.get(PROTECTED) if PROTECTED in filters else not is_protected
+def deleter_of(filters: Filters) -> Deleter:
+    """Return the kind of a prune of containers or volumes."""
+    return Deleter.PRUNE_OF_PROTECTED if PROTECTED in filters else Deleter.PRUNE
+
+
+def is_selected_by_name(filters: Filters, name: str) -> bool:
+    return PROTECTED not in filters or name in filters.get(PROTECTED)
 
 
 def matches_label_filters(filters: Filters, labels: Mapping[str, str] | None) -> bool:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from engine.aggregates.image.image import FAILED_STEP, ImageState, ImageStatus
-from engine.aggregates.kept import KeptStatus, ObjectKind
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import ContainerID
 from engine.config.disk import limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles
-from engine.planning.rollback.targets import deployed_objects
-from engine.planning.undo.limits import HEADROOM
+from engine.planning.claims import Claims, Deleter
+from engine.planning.rollback import targets
+from engine.planning.undo.limits import HEADROOM, sizes_of
 from engine.projections.views import Views
 
 SHRUNK_SHARE = 0.9
@@ -52,22 +53,21 @@ def rotated_to_discard(outputs: Mapping[ContainerID, OutputFiles], needed_bytes:
     return counts
 
 
-def collectable_images(views: Views, held: Collection[str], used_until_ns: int) -> list[ImageState]:
+def collectable_images(views: Views, claims: Claims, used_until_ns: int) -> list[ImageState]:
     """Return the images that may be deleted without asking, least recently used first.
 
     Args:
         views: The current projections.
-        held: The ids of images that an operation is using.
+        claims: The reasons to keep images.
         used_until_ns: An image that was used after this time stays.
     """
     images = views.images
     uses = views.image_uses
-    needed = {*held, *needed_images(views)}
 
     def is_collectable(state: ImageState) -> bool:
         use = uses.get(state.image_id)
         is_replaceable = use.is_pulled and uses.own_tags.isdisjoint(images.names_of(state.image_id).tags)
-        is_unused = use.used_at <= used_until_ns and state.image_id not in needed
+        is_unused = use.used_at <= used_until_ns and claims.allow(Deleter.CACHE, (ObjectKind.IMAGE, state.image_id))
         return state.status is ImageStatus.READY and is_replaceable and is_unused
 
     staying = [state for state in images if not is_collectable(state)]
@@ -93,19 +93,6 @@ def images_of_build_cache(views: Views) -> list[ImageState]:
         and (state.origin == FAILED_STEP or (state.bases and views.image_uses.get(state.image_id).is_pulled))
         and not views.images.names_leading_to(state.image_id).all
     ]
-
-
-def needed_images(views: Views) -> Iterator[str]:
-    """Yield the ids of the images that containers, other images, an undo or a rollback need."""
-    restorable = [
-        record.removed.container for record in views.kept if record.is_intact or record.status is KeptStatus.RESTORING
-    ]
-    for container in (*views.containers, *restorable):
-        if container is not None:
-            yield container.image_id
-            yield from (point.image_id for point in container.mounts)
-    yield from (state.parent for state in views.images)
-    yield from (key for kind, key in deployed_objects(views.deployments) if kind is ObjectKind.IMAGE)
 
 
 def images_to_collect(
@@ -139,3 +126,16 @@ def content_sizes(state: ImageState) -> Mapping[str, int]:
     # The uncompressed blob of a lowest layer has its chain id as its digest, so their sizes are added.
     sizes.update({blob.digest: blob.size for blob in blobs if blob is not None})
     return sizes
+
+
+def protected_sizes(views: Views) -> dict[str, int]:
+    """Return the bytes of the snapshots and the removed objects that no limit deletes, by the project's name."""
+    records = targets.records_of(targets.protected_objects(views), views)
+    sizes = sizes_of(views.kept.listed(), views.images)
+    totals = {}
+    for history in targets.active_histories(views):
+        kept = filter(None, map(records.get, targets.objects_of(targets.protected_members(history))))
+        references = {reference for deployment in targets.protected(history) for reference in deployment.snapshots}
+        snapshots = filter(None, map(views.snapshots.ready, references))
+        totals[history.name] = sum(sizes.get(r.kept_id, 0) for r in kept) + sum(s.size_bytes for s in snapshots)
+    return totals

@@ -1,34 +1,15 @@
-"""What prunes would remove, for dry runs. Pure."""
+"""The order of a prune of images, and what its dry run would remove. Pure."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
-from msgspec.structs import replace
-
-from engine.aggregates.container.state import ContainerState
 from engine.aggregates.image.image import ImageState, ImageStatus, ReportImageRemoved
-from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.ids import ChainID
-from engine.aggregates.volume import VolumeState, released
+from engine.planning.claims import Claims
 from engine.planning.image.removal import Removal, RemovalPlans
-from engine.planning.transactions import release_volume
-from engine.projections.containers import Containers
 from engine.projections.images import Images
-
-
-def is_unused_network(state: NetworkState, containers: Containers) -> bool:
-    """Return whether a user created a node's network, and no container is connected to it or names it."""
-    is_referenced = state.network_id in containers.networks or state.settings.name in containers.networks
-    return not (state.predefined or state.endpoints or is_referenced)
-
-
-def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -> bool:
-    """Return whether a volume is protected once these containers are removed."""
-    for user in users:
-        volume = replace(volume, protected_by=released(volume, release_volume(user, volume.name)).protected_by)
-    return volume.is_protected
 
 
 def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool) -> bool:
@@ -54,10 +35,10 @@ def children_first(images: Images) -> list[ImageState]:
 class ImagePrune:
     """Prunes a copy of the images, step by step as `ImageRemovals.prune` does."""
 
-    def __init__(self, images: Images, containers: Containers) -> None:
-        self._images = images.copy()
-        self._containers = containers
-        self._plans = RemovalPlans(self._images, containers)
+    def __init__(self, claims: Claims) -> None:
+        self._images = claims.images.copy()
+        self._containers = claims.containers
+        self._plans = RemovalPlans(claims.assuming(images=self._images))
 
     def removals(self, matches: Callable[[ImageState], bool], *, only_dangling: bool) -> Iterator[Removal]:
         """Yield each removal, after it has been applied to the copy."""
@@ -65,8 +46,8 @@ class ImagePrune:
             state = self._images.get(listed.image_id)
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
                 continue
-            if self._plans.is_unused(state):
-                yield from self._remove(self._plans.of_all_names(state), prune=True)
+            if removal := self._plans.of_unused(state):
+                yield from self._remove(removal, prune=True)
             elif not only_dangling:
                 for tag in self._plans.unused_tags(state):
                     yield from self._remove(self._plans.of(tag, force=False), prune=False)
@@ -82,5 +63,5 @@ class ImagePrune:
         self._images.rehearse((*removal.commands(self._images, at=0), report))
         yield removal
         for image_id in removal.leftovers(platforms, prune=prune):
-            if leftover := self._plans.of_leftover(image_id):
+            if leftover := self._plans.of_leftover(image_id, by_prune=True):
                 yield from self._remove(leftover, prune=prune)

@@ -56,7 +56,7 @@ class Containers(States[ContainerState]):
             or after is None
             or (before.networks, before.connecting) != (after.networks, after.connecting)
         ):
-            self.networks.move(_networks_of(before), _networks_of(after))
+            self.networks.move(networks_of(before), networks_of(after))
         self._index_links(key, before, after)
 
     def _index_name(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
@@ -87,8 +87,8 @@ class Containers(States[ContainerState]):
 
     def _index_content(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         self.layers.move(_layers_of(before), _layers_of(after))
-        old_images = _images_of(before)
-        new_images = _images_of(after)
+        old_images = images_of(before)
+        new_images = images_of(after)
         for image_id in old_images - new_images:
             del self._by_image[image_id][key]
             if not self._by_image[image_id]:
@@ -170,7 +170,8 @@ def _content_of(state: ContainerState) -> tuple[object, ...]:
     return state.image_id, state.layers, state.mounts
 
 
-def _images_of(state: ContainerState | None) -> set[str]:
+def images_of(state: ContainerState | None) -> set[str]:
+    """Return the ids of the images that a container was made from or mounts."""
     return {state.image_id, *(point.image_id for point in state.mounts if point.image_id)} if state else set()
 
 
@@ -178,5 +179,6 @@ def _layers_of(state: ContainerState | None) -> set[ChainID]:
     return set(state.layers).union(*(point.layers for point in state.mounts)) if state else set()
 
 
-def _networks_of(state: ContainerState | None) -> list[str]:
+def networks_of(state: ContainerState | None) -> list[str]:
+    """Return the networks that a container names: by id, or by name if it has never joined one."""
     return [each.network_id or each.name for each in (*state.networks, *state.connecting)] if state else []

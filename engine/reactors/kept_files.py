@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -35,7 +34,8 @@ from engine.lib.concurrency.backoff import Backoff
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.concurrency.waiting import Notifier, Yielding
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError, ErrorKind, Rejected
+from engine.planning.claims import Deleter
 from engine.planning.undo import limits
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.image.reactor import ImageReactor
@@ -79,7 +79,6 @@ class KeptFileReactor:
         self._kept = store.views.kept
         self._changed = Notifier()
         self._discard_requested = Notifier()
-        self._holds: Counter[str] = Counter()
         self.files_lock = trio.Lock()
         self.cancel_scope = trio.CancelScope()
 
@@ -96,23 +95,6 @@ class KeptFileReactor:
         self._changed.notify()
         if isinstance(recorded.event, KeptDiscardRequested):
             self._discard_requested.notify()
-
-    @contextmanager
-    def holding(self, records: Iterable[KeptState]) -> Iterator[None]:
-        """Exempt records from all limits while their restore is prepared, which can itself take time and space."""
-        counts = Counter(str(record.kept_id) for record in records)
-        self._holds += counts
-        try:
-            yield
-        finally:
-            self._holds -= counts
-
-    @property
-    def held_ids(self) -> frozenset[str]:
-        return frozenset(self._holds)
-
-    def without_held(self, records: Iterable[KeptState]) -> list[KeptState]:
-        return [record for record in records if record.kept_id not in self._holds]
 
     async def disk(self, folder: DataFolder) -> DiskSpace:
         """Return the space of a folder's file system. Raises DriverError, also if its disk is missing."""
@@ -138,21 +120,24 @@ class KeptFileReactor:
         return await self._files.disk()
 
     async def discard_files(self, discards: Sequence[DiscardKept]) -> None:
-        """Discard the files of records, and return when their space is free. Raises DriverError.
+        """Discard the files of records to free space, and return when it is free. Raises DriverError.
 
         If the log has no room, the files are deleted first. A restore checks that they exist, so a crash in between
         does no harm.
         """
         store = self._store
-        try:
-            await store.report(NAME, NAME, *discards)
-        except DriverError as error:
-            if error.kind is not ErrorKind.DISK_FULL:
-                raise
-            async with self.files_lock:
-                records = [store.log.newest(KEPT, discard.kept_id) for discard in discards]
-                await self._delete([r for r in records if r.is_intact and not is_being_removed(store, r)])
-                await store.report(NAME, NAME, *discards)
+        check = store.claims.guard_records(Deleter.UNDO_SPACE, [discard.kept_id for discard in discards])
+        with suppress(Rejected):  # One is needed again. The caller chooses anew, if space is still short.
+            try:
+                await store.log.execute(*discards, cause=CAUSE, check=check)
+            except DriverError as error:
+                if error.kind is not ErrorKind.DISK_FULL:
+                    raise
+                async with self.files_lock:
+                    check()
+                    records = [store.log.newest(KEPT, discard.kept_id) for discard in discards]
+                    await self._delete([r for r in records if r.is_intact and not is_being_removed(store, r)])
+                    await store.report(NAME, NAME, *discards)
         await self._complete_discards()
 
     async def _discard_forever(self) -> None:

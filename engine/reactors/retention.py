@@ -17,7 +17,8 @@ from engine.drivers.interfaces.kept import KeptReader
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
-from engine.planning.rollback.targets import ObjectKey, protected_objects
+from engine.planning.claims import Claim
+from engine.planning.rollback.targets import ObjectKey
 from engine.planning.undo import keeping, limits
 from engine.planning.undo.actors import program_of
 
@@ -67,7 +68,7 @@ class RetentionPolicy:
                 no_room_for_images = limits.no_room(self.config.min_free_for_images, disk)
             terms = replace(self.unconditional_terms(cause), no_room=no_room, no_room_for_images=no_room_for_images)
         is_limited = terms is None or terms.no_room or terms.no_room_for_images
-        if is_limited and removed in protected_objects(self._store.views):
+        if is_limited and removed and any(self._store.claims.of(removed, [Claim.ROLLBACK_TARGET])):
             return self.unconditional_terms(cause)
         return terms
 

@@ -54,6 +54,7 @@ from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.volume.lifecycle import VolumeOperations
+from engine.planning.claims import Claims
 from engine.planning.network.host_ranges import HostRanges
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
@@ -435,6 +436,7 @@ async def running_engine(
         store = StateStore(
             log=application,
             views=views,
+            claims=Claims(views, application),
             vault=vault,
             clock=SystemClock(),
             steady_clock=SystemClock(),

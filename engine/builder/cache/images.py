@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 
 import trio
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage
+from engine.aggregates.kept import ObjectKind
 from engine.eventlog.store import StateStore
+from engine.lib.errors import Rejected
 from engine.planning.builder.cache_policy import ID_LENGTH, Record
-from engine.planning.disk import content_sizes, images_of_build_cache, needed_images
+from engine.planning.claims import Deleter
+from engine.planning.disk import content_sizes, images_of_build_cache
 from engine.planning.image.names import change_names
 from engine.reactors.image.reactor import ImageReactor
 
@@ -34,7 +38,6 @@ class CachedImages:
         cached = {state.image_id: state for state in images_of_build_cache(views)}
         others = [state for state in views.images if state.image_id not in cached]
         shared_layers = {layer for state in others for layer in state.chain}.union(shared_snapshots)
-        needed = set(needed_images(views))
         counted = {digest for state in others for digest in content_sizes(state)}
         records = []
         for state in cached.values():
@@ -45,7 +48,7 @@ class CachedImages:
                 created_at=state.added_at,
                 used_at=views.image_uses.get(state.image_id).used_at,
                 size=sum(size for digest, size in sizes.items() if digest not in counted),
-                in_use=state.image_id in needed or self._holds.has_image(state.image_id),
+                in_use=not self._store.claims.allow(Deleter.CACHE, (ObjectKind.IMAGE, state.image_id)),
                 shared=bool(state.bases) and not shared_layers.isdisjoint(state.chain[-1:]),
             )
             records.append(record)
@@ -63,10 +66,11 @@ class CachedImages:
                 for state in images_of_build_cache(store.views)
                 if _record_id(state) in unused and store.log.state(IMAGE, state.image_id).status is ImageStatus.READY
             ]
+            commands = change_names(store.views.images, {}, store.clock.now_ns(), deletions=removals)
+            check = store.claims.guard(Deleter.CACHE, *((ObjectKind.IMAGE, removal.image_id) for removal in removals))
             if removals:
-                with trio.CancelScope(shield=True):
-                    commands = change_names(store.views.images, {}, store.clock.now_ns(), deletions=removals)
-                    await store.log.execute(*commands, cause=cause)
+                with trio.CancelScope(shield=True), suppress(Rejected):
+                    await store.log.execute(*commands, cause=cause, check=check)
         for removal in removals:
             await store.pump.outcome(IMAGE, removal.image_id, lambda state: state.status is not ImageStatus.REMOVING)
 

@@ -221,7 +221,12 @@ class Application:
     # -- commands ------------------------------------------------------------------------------------------------------
 
     async def execute(
-        self, *commands: Command, cause: Cause, term: int | None = None, segments: Sequence[SegmentEntry] = ()
+        self,
+        *commands: Command,
+        cause: Cause,
+        term: int | None = None,
+        segments: Sequence[SegmentEntry] = (),
+        check: Callable[[], None] | None = None,
     ) -> Committed:
         """Decide all commands in order, and append their events as one transaction, or none of them.
 
@@ -233,6 +238,7 @@ class Application:
             cause: Recorded with every event.
             term: In a cluster's log, decide only while this node leads in that term.
             segments: Entries of the archive's manifest, for the same transaction.
+            check: A rule about other streams. It is called in the same step as the deciders, and refuses by raising.
 
         Raises:
             Rejected: A rule refuses a command. The events on which that depends are on disk, so the client sees the
@@ -244,6 +250,8 @@ class Application:
         while True:
             if (refusal := self._committer.refusal(term)) is not None:
                 raise refusal
+            if check is not None:
+                check()
             try:
                 call = self._decide(commands, cause)
                 break

@@ -379,14 +379,14 @@ class ContainerOperations:
         *,
         force: bool,
         volumes: bool,
-        by_prune: bool = False,
+        prune_check: Callable[[], None] | None = None,
         requester: Cause | None = None,
     ) -> None:
         """Remove a container, and wait until that is done.
 
         With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
-        A prune has checked the protection itself. `requester` is the user for whom a reactor removes it, and whom
-        undo names.
+        A prune gives its guard as `prune_check`, which also decides about the protection. `requester` is the user for
+        whom a reactor removes it, and whom undo names.
         """
         store = self._store
         container_id = state.container_id
@@ -399,12 +399,12 @@ class ContainerOperations:
                 at=store.clock.now_ns(),
                 force=force,
                 volumes=volumes,
-                overrides_protection=by_prune,
+                overrides_protection=prune_check is not None,
             )
             was_stopped = self._was_stopped_by(settled, cause)
             kept = keeping.container(terms, settled, store.views.networks, was_stopped=was_stopped)
-            pruned = self._deployments.prune_commands(settled) if by_prune else ()
-            await store.log.execute(*kept, command, *pruned, cause=cause)
+            pruned = self._deployments.prune_commands(settled) if prune_check else ()
+            await store.log.execute(*kept, command, *pruned, cause=cause, check=prune_check)
             self._stops.pop(container_id, None)
 
         if not store.newest(container_id).removes_itself:

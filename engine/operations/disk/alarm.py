@@ -21,8 +21,7 @@ from engine.lib.gocompat.units import human_size
 from engine.operations.disk.reclaim import SpaceReclaimer
 from engine.operations.disk.watch import DiskWatch
 from engine.operations.disk_usage import Sizes
-from engine.planning.disk import content_sizes
-from engine.planning.rollback.targets import protected_sizes
+from engine.planning.disk import content_sizes, protected_sizes
 
 logger = logging.getLogger("ishmael")
 CAUSE = Cause(actor="reactor:engine", correlation="disk")

@@ -12,7 +12,7 @@ import trio
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus, RemoveImage
-from engine.aggregates.kept import DiscardKept
+from engine.aggregates.kept import DiscardKept, ObjectKind
 from engine.aggregates.system.disk import REACTOR, DiscardOutput, FreeingStep, ReportFreed
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.protection import is_protected
@@ -24,8 +24,8 @@ from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, Rejected
 from engine.operations.disk.watch import DiskWatch
 from engine.planning import disk as plans
+from engine.planning.claims import Deleter
 from engine.planning.image.names import change_names
-from engine.planning.rollback.targets import evictable
 from engine.planning.undo import limits
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.image.reactor import ImageReactor
@@ -185,7 +185,7 @@ class SpaceReclaimer:
     async def _discard_kept(self, needed_bytes: int, _cause: Cause, *, only_replaceable: bool) -> Freed:
         views = self._store.views
         disks = await self._kept_files.disks()
-        records = limits.on_file_system(self._kept_files.without_held(evictable(views)), disks, "")
+        records = limits.on_file_system(self._store.claims.discardable(Deleter.UNDO_SPACE), disks, "")
         sizes = limits.sizes_of(views.kept.listed(), views.images)
         candidates = [
             record for record in limits.eviction_order(records) if limits.is_replaceable(record) or not only_replaceable
@@ -220,8 +220,9 @@ class SpaceReclaimer:
         # With these locks, no image gets a name or a holder between the choice and the commit.
         async with self._images.registrar.names_lock, holds.lock:
             now_ns = store.clock.now_ns()
-            held = [state.image_id for state in store.views.images if holds.has_image(state.image_id)]
-            collectable = plans.collectable_images(store.views, held, now_ns - self._config.images_unused_for_ns)
+            collectable = plans.collectable_images(
+                store.views, store.claims, now_ns - self._config.images_unused_for_ns
+            )
             chosen = plans.images_to_collect(store.views, collectable, needed_bytes)
             if not chosen:
                 return Freed()
@@ -233,8 +234,12 @@ class SpaceReclaimer:
                 for image_id in image_ids
             ]
             commands = change_names(images, names, now_ns, deletions=deletions)
+            check = store.claims.guard(Deleter.CACHE, *((ObjectKind.IMAGE, image_id) for image_id in image_ids))
             with trio.CancelScope(shield=True):  # The next holder of the locks must see this commit.
-                await store.log.execute(*commands, cause=cause)
+                try:
+                    await store.log.execute(*commands, cause=cause, check=check)
+                except Rejected:
+                    return Freed()
         for state, _ in chosen:
             await store.pump.outcome(IMAGE, state.image_id, lambda now: now.status is not ImageStatus.REMOVING)
         return Freed(len(chosen), sum(size for _, size in chosen))

@@ -6,13 +6,14 @@ The images reactor discards the content. Source: moby daemon/images/image_delete
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, cast
 
 import trio
+from msgspec.structs import replace
 
-from engine.aggregates.catalog import CONTAINER, IMAGE
+from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageRemoved, ImageState, ImageStatus
 from engine.aggregates.kept import ObjectKind
@@ -25,9 +26,9 @@ from engine.lib.gocompat.duration import parse_duration_with_days
 from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
+from engine.planning.claims import Claim
 from engine.planning.image.removal import Removal, RemovalPlans
 from engine.planning.prune import ImagePrune, children_first, is_prunable_image
-from engine.planning.rollback.targets import ObjectKey, deployed_objects, is_used_by_rollback
 from engine.planning.undo import keeping
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.retention import RetentionPolicy
@@ -40,6 +41,10 @@ Plan = Callable[[], Removal | None]
 UNUSED_FOR = "unused-for"
 
 
+class _OutdatedPlanError(Exception):
+    """An image has got or lost a name or a user since its removal was planned."""
+
+
 class ImageRemovals:
     """Removes images and their names. Methods raise Rejected: NOT_FOUND, or CONFLICT for an image in use."""
 
@@ -49,8 +54,7 @@ class ImageRemovals:
         self._store = store
         self._images = images
         self._prune_lock = trio.Lock()
-        self._plans = RemovalPlans(store.views.images, store.views.containers)
-        self._deployed: tuple[int, set[ObjectKey]] = (-1, set())
+        self._plans = RemovalPlans(store.claims)
 
     async def remove(self, reference: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
         """Remove a name or an image, and wait until its layers have left the store."""
@@ -126,8 +130,6 @@ class ImageRemovals:
         unused_ns = _unused_for_ns(filters)
 
         def matches(state: ImageState) -> bool:
-            if is_used_by_rollback(ObjectKind.IMAGE, state.image_id, views):
-                return False
             is_unused = unused_ns is None or (
                 views.image_uses.get(state.image_id).used_at <= now_ns - unused_ns
                 and not views.containers.using_image(state.image_id)
@@ -137,7 +139,7 @@ class ImageRemovals:
         return matches
 
     async def _dry_run(self, matches: Matcher, cause: Cause, *, only_dangling: bool) -> tuple[list[Record], int]:
-        prune = ImagePrune(self._store.views.images, self._dry_runs.containers_for(cause, dry_run=True))
+        prune = ImagePrune(self._dry_runs.claims_for(cause, dry_run=True))
         records: list[Record] = []
         reclaimed_bytes = 0
         for removal in prune.removals(matches, only_dangling=only_dangling):
@@ -156,8 +158,7 @@ class ImageRemovals:
         names = images.names_of(state.image_id)
 
         def plan() -> Removal | None:
-            is_unchanged = not images.is_gone(state.image_id) and images.names_of(state.image_id) == names
-            return self._plans.of_all_names(state) if is_unchanged and self._plans.is_unused(state) else None
+            return self._plans.of_unused(state) if images.names_of(state.image_id) == names else None
 
         return await self._perform(plan, prune=True, cause=cause, needs_space=True)
 
@@ -175,45 +176,50 @@ class ImageRemovals:
 
         `needs_space` is set by a prune.
         """
-        store = self._store
-        if (chosen := plan()) is None:
-            return []
-        terms = await self._retention.terms_for(cause, (ObjectKind.IMAGE, chosen.image.image_id))
-        async with self._images.registrar.names_lock:
-            removal = plan()  # Names and users may have changed since the first plan.
+        while True:
+            removal = plan()
             if removal is None or not (removal.names or removal.narrowed or removal.delete):
                 return []
-            state = removal.image
-            is_deployed = (ObjectKind.IMAGE, state.image_id) in self._deployed_objects()
-            if needs_space and self._is_in_use(state):
-                return []
-            platforms = self._plans.platforms_of(removal.names)
-            kept = keeping.image(terms, store.views.images, removal, needs_space=needs_space and not is_deployed)
-            commands = removal.commands(store.views.images, store.clock.now_ns())
-            with trio.CancelScope(shield=True):  # The next holder of the lock must see this commit.
-                committed = await store.log.execute(*kept, *commands, cause=cause)
+            with suppress(_OutdatedPlanError):
+                platforms, position = await self._commit(removal, plan, cause, needs_space=needs_space)
+                break
+        state = removal.image
         records = [{"Untagged": parse(name).familiar} for name in removal.names]
         if removal.delete:
-            layers = await self._removed_layers(state.image_id, committed.position)
+            layers = await self._removed_layers(state.image_id, position)
             records += [{"Deleted": digest} for digest in (state.image_id, *layers)]
         for image_id in removal.leftovers(platforms, prune=prune):
-            leftover = partial(self._plans.of_leftover, image_id)
+            leftover = partial(self._plans.of_leftover, image_id, by_prune=needs_space)
             records += await self._perform(leftover, prune=prune, cause=cause, needs_space=needs_space)
         return records
 
-    def _is_in_use(self, state: ImageState) -> bool:
-        """Return whether something uses an image, including a container whose creation still waits for the disk."""
-        for container in self._store.log.pending(CONTAINER):
-            if state.image_id in (container.image_id, *(point.image_id for point in container.mounts)):
-                return True
-        return self._plans.conflict(state, references=()) is not None
+    async def _commit(
+        self, removal: Removal, plan: Plan, cause: Cause, *, needs_space: bool
+    ) -> tuple[list[ImageState], int]:
+        """Commit a removal. Return the images that its names had for any platform, and its position in the log.
 
-    def _deployed_objects(self) -> set[ObjectKey]:
-        """Return what deployments keep. It is cached, because a prune asks for each image."""
-        deployments = self._store.views.deployments
-        if self._deployed[0] != deployments.revision:
-            self._deployed = (deployments.revision, deployed_objects(deployments))
-        return self._deployed[1]
+        Raises:
+            _OutdatedPlanError: The plan gives another removal by now.
+        """
+        store = self._store
+        key = (ObjectKind.IMAGE, removal.image.image_id)
+
+        def check() -> None:
+            newest = plan()
+            if newest is None or not newest.is_same(removal):
+                raise _OutdatedPlanError
+
+        terms = await self._retention.terms_for(cause, key)
+        async with self._images.registrar.names_lock:
+            check()
+            removal = replace(removal, image=store.views.images.find(removal.image.image_id))
+            platforms = self._plans.platforms_of(removal.names)
+            needs_space = needs_space and not any(store.claims.of(key, [Claim.ROLLBACK_OF_REMOVED]))
+            kept = keeping.image(terms, store.views.images, removal, needs_space=needs_space)
+            commands = removal.commands(store.views.images, store.clock.now_ns())
+            with trio.CancelScope(shield=True):  # The next holder of the lock must see this commit.
+                committed = await store.log.execute(*kept, *commands, cause=cause, check=check)
+        return platforms, committed.position
 
     async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:
         """Wait until the reactor has removed the image, and return the layers that went with it.

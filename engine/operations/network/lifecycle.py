@@ -29,12 +29,10 @@ from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters, NameMatcher
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.operations.swarm.access import SwarmAccess
+from engine.planning.claims import Claims, Deleter
 from engine.planning.network.create import is_for_swarm
 from engine.planning.network.requests import CreateNetworkBody, NetworkOrigin
-from engine.planning.prune import is_unused_network
-from engine.planning.rollback.targets import is_used_by_rollback
 from engine.planning.undo import keeping
-from engine.projections.containers import Containers
 from engine.reactors.network.planning import NetworkPlanning
 from engine.reactors.retention import RetentionPolicy
 
@@ -184,7 +182,7 @@ class NetworkOperations:
             and filters.exact("scope", state.settings.scope)
             and filters.exact("type", "builtin" if state.predefined else "custom")
             and filters.labels("label", state.settings.labels)
-            and (dangling is None or dangling == self._is_dangling(state, swarm, self._store.views.containers))
+            and (dangling is None or dangling == self._is_dangling(state, swarm, self._store.claims))
         ]
 
     def decrypted(self, state: NetworkState) -> NetworkState:
@@ -197,20 +195,28 @@ class NetworkOperations:
             return list(networks)
         return [*(state for state in networks if not state.settings.of_swarm), *swarm.all()]
 
-    def _is_dangling(self, state: NetworkState, swarm: SwarmNetworks | None, containers: Containers) -> bool:
+    def _is_dangling(self, state: NetworkState, swarm: SwarmNetworks | None, claims: Claims) -> bool:
         """Return whether a user created the network, and no container is connected to it or names it."""
         if state.settings.of_swarm:
             return swarm is not None and swarm.is_unused(state.network_id)
         if state.settings.name == GATEWAY_NETWORK and self._swarm.status.node_id:
             return False  # The swarm needs it, and an operator may have chosen its subnet.
-        if is_used_by_rollback(ObjectKind.NETWORK, state.network_id, self._store.views):
-            return False
-        return is_unused_network(state, containers)
+        return not state.predefined and claims.allow(Deleter.PRUNE, (ObjectKind.NETWORK, state.network_id))
 
     # -- remove --------------------------------------------------------------------------------------------------------
 
-    async def remove(self, state: NetworkState, cause: Cause, *, requester: Cause | None = None) -> None:
-        """Remove a network, and wait until its bridge is deleted. `requester` is the user for whom a reactor acts."""
+    async def remove(
+        self,
+        state: NetworkState,
+        cause: Cause,
+        *,
+        requester: Cause | None = None,
+        prune_check: Callable[[], None] | None = None,
+    ) -> None:
+        """Remove a network, and wait until its bridge is deleted.
+
+        `requester` is the user for whom a reactor acts. A prune gives its guard as `prune_check`.
+        """
         if state.settings.of_swarm:
             await (await self._swarm.networks()).remove(state.network_id, cause)
             await self._swarm.note_removal(ObjectKind.NETWORK, state.settings.name, state.network_id, cause)
@@ -224,7 +230,7 @@ class NetworkOperations:
                 message = f'error while removing network: configuration network "{name}" is in use'
                 raise Rejected(Reason.FORBIDDEN, message)
             command = RemoveNetwork(network_id=state.network_id, at=self._store.clock.now_ns())
-            await self._store.log.execute(*kept, command, cause=cause)
+            await self._store.log.execute(*kept, command, cause=cause, check=prune_check)
         await self._wait_for(
             state.network_id,
             lambda now: now.status is not NetworkStatus.REMOVING,
@@ -238,17 +244,18 @@ class NetworkOperations:
             selection = PruneFilter(filters, self._store.clock.now_ns())
             swarm = await self.swarm_networks()
             dry_run = is_dry_run(filters)
-            containers = self._dry_runs.containers_for(cause, dry_run=dry_run)
+            claims = self._dry_runs.claims_for(cause, dry_run=dry_run)
             removed = []
             for state in self._all(swarm):
                 if state.status is not NetworkStatus.READY or state.settings.config_only:
                     continue
-                is_dangling = self._is_dangling(state, swarm, containers)
+                is_dangling = self._is_dangling(state, swarm, claims)
                 if not (is_dangling and selection.matches(state.created_at, state.settings.labels)):
                     continue
                 try:
                     if not dry_run:
-                        await self.remove(state, cause)
+                        check = claims.guard(Deleter.PRUNE, (ObjectKind.NETWORK, state.network_id))
+                        await self.remove(state, cause, prune_check=check)
                 except Rejected:
                     continue  # another request used or removed it meanwhile
                 removed.append(state.settings.name)

@@ -131,27 +131,29 @@ class UndoOperations:
         removal = self._select(choice, cause)
         sizes = self.sizes()
         selection = selection_of(removal.records, self._store.views, new_name)
-        leaving = successors_of(selection.records if remover else (), self._store.views)
-        selection = await self._with_free_subnets(selection, leaving.networks)
-        leaving_ids = {state.container_id for state in leaving.containers}
-        selection = await self._host.without_second_writers(selection, leaving_ids)
-        warnings = [
-            *selection.notes,
-            *self._limit_warnings(removal),
-            *await self._host.bind_warnings(filter(None, (record.removed.container for record in selection.records))),
-        ]
-        warnings += await self._files.fuller_volumes(selection.records, self.sizes())
-        records = selection.records
-        replaced: Sequence[KeptState] = ()
-        if remover is None:
-            pulls = await self._restore(selection, cause, credentials, dry_run=dry_run)
-        else:
-            with self._kept_files.holding(records):
+        with self._store.claims.holding(records=selection.records):
+            leaving = successors_of(selection.records if remover else (), self._store.views)
+            selection = await self._with_free_subnets(selection, leaving.networks)
+            leaving_ids = {state.container_id for state in leaving.containers}
+            selection = await self._host.without_second_writers(selection, leaving_ids)
+            warnings = [
+                *selection.notes,
+                *self._limit_warnings(removal),
+                *await self._host.bind_warnings(
+                    filter(None, (record.removed.container for record in selection.records))
+                ),
+            ]
+            warnings += await self._files.fuller_volumes(selection.records, self.sizes())
+            records = selection.records
+            replaced: Sequence[KeptState] = ()
+            if remover is None:
+                pulls = await self._restore(selection, cause, credentials, dry_run=dry_run)
+            else:
                 selection, replaced, pulls = await self._replace(
                     selection, remover, cause, credentials, dry_run=dry_run
                 )
-            users = (record.removed for record in selection.records[len(records) :] if record.removed.was_running)
-            warnings += [f"{user} uses a replaced volume or network, so it is restarted" for user in users]
+                users = (record.removed for record in selection.records[len(records) :] if record.removed.was_running)
+                warnings += [f"{user} uses a replaced volume or network, so it is restarted" for user in users]
         if dry_run:
             warnings += [f"{record.removed} would be pulled from its registry" for record in pulls]
         warnings += [
@@ -289,7 +291,7 @@ class UndoOperations:
         """
         records = selection.records
         self._check_removals_are_complete(records)
-        with self._kept_files.holding(records):
+        with self._store.claims.holding(records=records):
             async with self._images.holds.hold() as hold:
                 pulls = await self._files.images_to_pull(records, hold)
                 await self._files.check(records, pulls)
@@ -401,12 +403,12 @@ class UndoOperations:
         store = self._store
         if not all(store.log.newest(KEPT, record.kept_id).status is KeptStatus.KEPT for record in records):
             return  # Restored after all, by this request or another.
-        plans = RemovalPlans(store.views.images, store.views.containers)
+        plans = RemovalPlans(store.claims)
         for image_id in pulled:
             with suppress(Rejected, DriverError):
                 async with self._images.registrar.names_lock:
                     state = store.views.images.find(image_id)
-                    if store.views.images.names_of(image_id).tags or store.views.containers.using_image(image_id):
+                    if store.views.images.names_of(image_id).tags or store.claims.users_of_image(image_id):
                         continue
                     commands = plans.of_all_names(state).commands(store.views.images, store.clock.now_ns())
                     await store.log.execute(*commands, cause=cause)

@@ -13,7 +13,6 @@ from engine.aggregates.values.ids import KeptID
 from engine.eventlog.store import StateStore
 from engine.lib.gocompat.units import human_size
 from engine.operations.container.lifecycle import ContainerOperations
-from engine.operations.container.prune import ContainerPruner
 from engine.operations.disk_usage import Sizes
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.volume.lifecycle import VolumeOperations
@@ -30,7 +29,6 @@ class SuccessorRemover:
         self,
         store: StateStore,
         containers: ContainerOperations,
-        pruner: ContainerPruner,
         networks: NetworkOperations,
         volumes: VolumeOperations,
         retention: RetentionPolicy,
@@ -40,7 +38,6 @@ class SuccessorRemover:
         self._names_lock = names_lock
         self._store = store
         self._containers = containers
-        self._pruner = pruner
         self._networks = networks
         self._volumes = volumes
         self._retention = retention
@@ -82,7 +79,7 @@ class SuccessorRemover:
     async def remove(self, successors: Successors, cause: Cause) -> None:
         """Stop the containers, and then remove everything, as one command of the user."""
         containers = (*successors.containers, *successors.users)
-        with self._pruner.sparing(state.container_id for state in containers):
+        with self._store.claims.holding((ObjectKind.CONTAINER, state.container_id) for state in containers):
             await self._containers.stop_in_order(containers, cause)
             for state in containers:
                 await self._containers.remove(state, cause, force=True, volumes=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -32,9 +33,9 @@ from engine.lib.errors import Rejected
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.disk.watch import DiskWatch
+from engine.planning.claims import Deleter
 from engine.planning.container.start_order import DependencyGraph, has_dependencies
 from engine.planning.disk import SETTLE_S_MAX, is_space_pending
-from engine.planning.rollback.targets import evictable, expirable
 from engine.planning.undo import limits
 from engine.reactors.container.start_stop import record_refused_start, start_commands, wait_until_settled
 from engine.reactors.kept_files import CAUSE, KeptFileReactor
@@ -173,7 +174,7 @@ class UndoWorkflow:
             free_bytes = sum({disk.file_system: disk.free for disk in disks.values()}.values())
             if trio.current_time() >= due_at or (any(shortage) and free_bytes < due_below_bytes):
                 expiry_ns = limits.next_expiry(self._kept, self._config, self._store.steady_clock.now_ns())
-                inputs = (self._store.log.position, expiry_ns, shortage, self._files.held_ids)
+                inputs = (self._store.log.position, expiry_ns, shortage, self._store.claims.held_records)
                 if inputs != applied:
                     is_done = await log_failure(partial(self._apply_limits, disks), "cannot apply the limits of undo")
                     applied = inputs if is_done else None
@@ -189,9 +190,10 @@ class UndoWorkflow:
                 await self._discard_and_settle(discards, disks)
         await trio.lowlevel.checkpoint()  # Both halves look at every record.
         now_ns = store.steady_clock.now_ns()
-        records = self._files.without_held(expirable(store.views, now_ns))
-        if expired := limits.over_time_or_number(records, self._config, now_ns):
-            await store.execute_in_batches(expired, CAUSE)
+        if expired := limits.over_time_or_number(store.claims.expirable(now_ns), self._config, now_ns):
+            check = store.claims.guard_records(Deleter.UNDO_NUMBER, [discard.kept_id for discard in expired])
+            with suppress(Rejected):  # One is needed again, which also makes the limits due again.
+                await store.execute_in_batches(expired, CAUSE, check=check)
 
     async def _discard_and_settle(self, discards: Sequence[DiscardKept], before: limits.Disks) -> None:
         """Discard files, and wait until the file systems show their space. Otherwise more would go for nothing."""
@@ -211,5 +213,5 @@ class UndoWorkflow:
 
     def _over_space(self, disks: limits.Disks) -> list[DiscardKept]:
         views = self._store.views
-        records = self._files.without_held(evictable(views))
+        records = self._store.claims.discardable(Deleter.UNDO_SPACE)
         return limits.over_any_space(records, limits.sizes_of(views.kept.listed(), views.images), self._config, disks)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 import trio
@@ -23,16 +23,15 @@ from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import (
     PROTECTED,
+    deleter_of,
     is_dry_run,
+    is_selected_by_name,
     matches_label_filters,
-    passes_protection,
     record_prune,
     single_prune,
 )
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.prune import is_protected_without
-from engine.planning.rollback.targets import is_used_by_rollback
 from engine.planning.snapshot import FROM_OPTION, check_snapshot_label
 from engine.planning.undo import keeping
 from engine.planning.volume import check_driver, check_name, mount_options
@@ -188,7 +187,7 @@ class VolumeOperations:
                 raise
             await self._reactor.forget(VolumeName(name), cause)
 
-    async def _remove(self, state: VolumeState, cause: Cause, *, overrides_protection: bool = False) -> None:
+    async def _remove(self, state: VolumeState, cause: Cause, prune_check: Callable[[], None] | None = None) -> None:
         store = self._store
         terms = await self._retention.terms_for(cause, (ObjectKind.VOLUME, state.name))
         newest = store.log.newest(VOLUME, state.name)
@@ -199,9 +198,9 @@ class VolumeOperations:
             name=state.name,
             at=store.clock.now_ns(),
             kept_id=keeping.folder_of(kept),
-            overrides_protection=overrides_protection,
+            overrides_protection=prune_check is not None,
         )
-        await store.log.execute(*kept, command, cause=cause)
+        await store.log.execute(*kept, command, cause=cause, check=prune_check)
         with trio.move_on_after(REMOVE_DEADLINE_S):
             after = await store.pump.until(VOLUME, state.name, lambda now: now.status is not VolumeStatus.REMOVING)
             if after.status is VolumeStatus.READY and after.remove_error:
@@ -220,32 +219,29 @@ class VolumeOperations:
         """
         with single_prune(self._prune_lock):
             dry_run = is_dry_run(filters)
-            containers = self._dry_runs.containers_for(cause, dry_run=dry_run)
+            claims = self._dry_runs.claims_for(cause, dry_run=dry_run)
             include_named = include_named or PROTECTED in filters
             removed: list[str] = []
             reclaimed_bytes = 0
             for state in self._store.views.volumes:
                 driver = self._settings.facts.volume_drivers.get(state.driver)
-                is_used = any(map(containers.get, state.references))
-                if state.status is not VolumeStatus.READY or is_used or driver is None or not driver.pruned:
+                if state.status is not VolumeStatus.READY or driver is None or not driver.pruned:
                     continue
                 if state.local_options and PROTECTED not in filters:
                     continue  # As in moby, a volume with options, such as a share or a size, is never pruned.
                 if not (include_named or state.anonymous) or not matches_label_filters(filters, state.labels):
                     continue
-                users = filter(None, map(self._store.views.containers.get, state.references))  # in a dry run
-                if not passes_protection(filters, state.name, is_protected=is_protected_without(state, users)):
+                deleter, key = deleter_of(filters), (ObjectKind.VOLUME, state.name)
+                if not (is_selected_by_name(filters, state.name) and claims.allow(deleter, key)):
                     continue
                 if not await log_failure(partial(self._reactor.mounts.check_removable, state), f"{state.name} stays"):
                     continue
                 if self._reactor.mounts.placements.is_elsewhere(state.name) and PROTECTED not in filters:
                     continue  # Removing a link would free nothing.
                 size = await self._sizes.volume(VolumeName(state.name))
-                if is_used_by_rollback(ObjectKind.VOLUME, state.name, self._store.views):
-                    continue
                 try:
                     if not dry_run:
-                        await self._remove(state, cause, overrides_protection=PROTECTED in filters)
+                        await self._remove(state, cause, claims.guard(deleter, key))
                 except Rejected:
                     continue  # another request used or removed it meanwhile
                 removed.append(state.name)

@@ -10,16 +10,16 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import ImageID, short
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import familiar, parse
 from engine.aggregates.values.image.target import Target
 from engine.lib.errors import Reason, Rejected
+from engine.planning.claims import Claims, Deleter
 from engine.planning.image.names import change_names
-from engine.projections.containers import Containers
 from engine.projections.images import Images, Names, Resolved
 
 
@@ -55,6 +55,10 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
         deletions = (RemoveImage(image_id=self.image.image_id, at=at),) if self.delete else ()
         return tuple(change_names(images, targets, at, implied=self.implied, deletions=deletions))
 
+    def is_same(self, other: Removal) -> bool:
+        """Return whether another plan does the same, even if the image has newer events."""
+        return self.image.image_id == other.image.image_id and self == replace(other, image=self.image)
+
     def leftovers(self, platforms: Iterable[ImageState], *, prune: bool) -> list[ImageID]:
         """Return the images that may be unused afterwards: with `prune` the parent, and the names' other platforms."""
         parents = [self.image.parent] if self.delete and prune and self.image.parent else []
@@ -64,9 +68,9 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
 class RemovalPlans:
     """Makes plans from all images and containers. No plan takes an image from a name that it was not given."""
 
-    def __init__(self, images: Images, containers: Containers) -> None:
-        self._images = images
-        self._containers = containers
+    def __init__(self, claims: Claims) -> None:
+        self._claims = claims
+        self._images = claims.images
 
     def of(self, text: str, *, force: bool) -> Removal:
         """Plan the removal of an image by id, digest or name.
@@ -131,7 +135,7 @@ class RemovalPlans:
         state = resolved.image
         listed = self._images.names_of(state.image_id)
         if not force and single_reference(listed):
-            user = next(iter(self._users(state)), None)
+            user = next(iter(self._claims.users_of_image(state.image_id)), None)
             if user is not None:
                 raise Rejected(
                     Reason.CONFLICT,
@@ -170,9 +174,9 @@ class RemovalPlans:
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
         """Return the first conflict, in moby's order. Each name in `references` counts as a conflict."""
-        if state.image_id in self._images.parents:
+        if self._claims.has_child(state.image_id):
             return Conflict(state.image_id, "image has dependent child images", True)
-        users = self._users(state)
+        users = self._claims.users_of_image(state.image_id)
         for user in users:
             if user.alive:
                 message = f"image is being used by running container {short(user.container_id)}"
@@ -186,22 +190,21 @@ class RemovalPlans:
             return Conflict(state.image_id, message)
         return None
 
-    def _users(self, state: ImageState) -> list[ContainerState]:
-        """Return the containers that were made from the image or mount it."""
-        return self._containers.using_image(state.image_id) + self._containers.mounting_image(state.image_id)
-
-    def is_unused(self, state: ImageState) -> bool:
-        """Return whether nothing uses an image, and no container uses another platform of one of its names."""
-        others = self.platforms_of(self._images.names_of(state.image_id).all)
-        return self.conflict(state, references=()) is None and not any(map(self._users, others))
+    def of_unused(self, state: ImageState) -> Removal | None:
+        """Plan the prune of an image with its names; None if it or another platform of those names is needed."""
+        if self._images.is_gone(state.image_id):
+            return None
+        platforms = (state, *self.platforms_of(self._images.names_of(state.image_id).all))
+        is_unused = all(self._claims.allow(Deleter.PRUNE, (ObjectKind.IMAGE, image.image_id)) for image in platforms)
+        return self.of_all_names(state) if is_unused else None
 
     def unused_tags(self, state: ImageState) -> list[str]:
         """Return the tags of an image that none of its containers refers to; none if the image has no container.
 
         At least one tag stays. Source: moby daemon/containerd/image_prune.go.
         """
-        users = self._containers.using_image(state.image_id)
-        if not users or self._containers.mounting_image(state.image_id):
+        users = self._claims.users_of_image(state.image_id)
+        if not users or any(user.image_id != state.image_id for user in users):
             return []
         names = [user.config.image for user in users]
         tags = list(self._images.names_of(state.image_id).tags)
@@ -214,11 +217,13 @@ class RemovalPlans:
         choices = (choice for target in targets for choice in self._images.choices(target))
         return list({choice.image.image_id: choice.image for choice in choices}.values())
 
-    def of_leftover(self, image_id: str) -> Removal | None:
+    def of_leftover(self, image_id: str, *, by_prune: bool) -> Removal | None:
         """Plan to delete a parent or another platform of a removed image; None if it has a name or is in use."""
         state = self._images.get(image_id)
         if state is None or state.status is not ImageStatus.READY or self._has_other_names(state, ()):
             return None
+        if by_prune:
+            return self.of_unused(state)
         return Removal(image=state, delete=True) if self.conflict(state, references=()) is None else None
 
 

@@ -9,7 +9,6 @@ from engine.aggregates.kept import KeptState, ObjectKind
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.config.daemon import DaemonConfig
-from engine.planning.undo.limits import sizes_of
 from engine.projections.views import Views
 
 ObjectKey = tuple[ObjectKind, str]
@@ -99,16 +98,11 @@ def active_histories(views: Views) -> Iterator[HistoryState]:
 
 def protected_objects(views: Views) -> set[ObjectKey]:
     """Return the objects that undo must keep, however little space is free."""
-    return {key for history in active_histories(views) for key in objects_of(_protected_members(history))}
+    return {key for history in active_histories(views) for key in objects_of(protected_members(history))}
 
 
-def is_used_by_rollback(kind: ObjectKind, key: str, views: Views) -> bool:
-    """Return whether a rollback in progress needs an object. Between its steps, no container may refer to it."""
-    rollbacks = views.deployments.rollbacks.values()
-    return any((kind, key) in objects_of((*rollback.wanted, *rollback.former)) for rollback in rollbacks)
-
-
-def _protected_members(history: HistoryState) -> Iterator[Member]:
+def protected_members(history: HistoryState) -> Iterator[Member]:
+    """Yield the containers of the protected deployments, and of a rollback in progress."""
     yield from (member for deployment in protected(history) for member in deployment.members)
     if history.rollback is not None:
         yield from (*history.rollback.wanted, *history.rollback.former)
@@ -123,7 +117,7 @@ def deployed_objects(histories: Iterable[HistoryState]) -> set[ObjectKey]:
     for history in histories:
         needed = objects_of(member for deployment in history.deployments for member in deployment.members)
         objects.update((kind, key) for kind, key in needed if kind is not ObjectKind.VOLUME)
-        objects.update(objects_of(_protected_members(history)))
+        objects.update(objects_of(protected_members(history)))
     return objects
 
 
@@ -150,20 +144,6 @@ def records_of(objects: set[ObjectKey], views: Views) -> dict[ObjectKey, KeptSta
     return records
 
 
-def evictable(views: Views) -> list[KeptState]:
-    """Return the records whose files may be deleted to free space, oldest first."""
-    exempt = {record.kept_id for record in records_of(protected_objects(views), views).values()}
-    return [record for record in views.kept.listed() if record.kept_id not in exempt]
-
-
-def expirable(views: Views, now_ns: int) -> list[KeptState]:
-    """Return the records to which undo's limits on time and number apply, oldest first."""
-    active = deployed_objects(active_histories(views))
-    needed = records_of(deployed_objects(views.deployments), views)
-    exempt = {record.kept_id for key, record in needed.items() if key in active or record.until <= now_ns}
-    return [record for record in views.kept.listed() if record.kept_id not in exempt]
-
-
 def projects_needing(views: Views) -> dict[str, str]:
     """Return the undo records that existing projects need for a rollback: record id -> project name."""
     names: dict[ObjectKey, str] = {}
@@ -181,16 +161,3 @@ def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[
         is_ending = not has_containers(history, views) and views.kept.of_scope(history.scope).keys() <= forgotten
         if is_ending and (snapshots := ", ".join(filter(views.snapshots.ready, references))):
             yield f"the deployments of {history.name} end with its last containers, and no longer keep {snapshots}"
-
-
-def protected_sizes(views: Views) -> dict[str, int]:
-    """Return the bytes of the snapshots and the removed objects that no limit deletes, by the project's name."""
-    records = records_of(protected_objects(views), views)
-    sizes = sizes_of(views.kept.listed(), views.images)
-    totals = {}
-    for history in active_histories(views):
-        kept = filter(None, map(records.get, objects_of(_protected_members(history))))
-        references = {reference for deployment in protected(history) for reference in deployment.snapshots}
-        snapshots = filter(None, map(views.snapshots.ready, references))
-        totals[history.name] = sum(sizes.get(r.kept_id, 0) for r in kept) + sum(s.size_bytes for s in snapshots)
-    return totals

@@ -12,7 +12,7 @@ from engine.config.disk import limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
-from engine.planning.prune import is_protected_without
+from engine.planning.claims import is_protected_without
 from engine.planning.undo.limits import no_room
 from engine.projections.views import Views
 

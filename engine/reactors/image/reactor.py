@@ -14,6 +14,7 @@ from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.transfer import ReportTransferFailed
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.platform import Platform
@@ -72,6 +73,7 @@ class ImageReactor:
         self.host_platform = host_platform
         self.configs = ImageConfigs(blobs)
         self.holds = Holds()
+        store.claims.holders.append(lambda key: key[0] is ObjectKind.IMAGE and self.holds.has_image(key[1]))
         self.queries = RegistryQueries(drivers.registry)
         self.enforcer = PolicyEnforcer(store, drivers.registry, drivers.signatures, config.image_policy)
         self.registrar = ImageRegistrar(store, host_platform, placements)

@@ -28,6 +28,7 @@ from engine.lib.clock import SystemClock
 from engine.lib.entropy import SystemEntropy
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.swarm.access import SwarmAccess
+from engine.planning.claims import Claims
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
@@ -59,7 +60,8 @@ def store(**changes: Any) -> StateStore:
         "entropy": SystemEntropy(),
         "engine_id": "b3c1f3a2-0000-4000-8000-000000000000",
     }
-    return StateStore(**{**fields, **changes})
+    fields |= changes
+    return StateStore(claims=Claims(fields["views"], fields["log"]), **fields)
 
 
 class Client(http.client.HTTPConnection):

@@ -13,6 +13,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member
 from engine.aggregates.image.image import FAILED_STEP, BaseImage, ImageLayer, ImageState, ImageStatus
 from engine.aggregates.image.manifest import RecordIndex
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
@@ -26,7 +27,7 @@ from engine.planning.image.removal import RemovalPlans
 from engine.planning.prune import ImagePrune
 from engine.projections.image_uses import ImageUse
 from engine.projections.views import Views
-from tests.support.parts.views import views
+from tests.support.parts.views import claims_of, views
 
 __all__ = ["views"]  # fixtures
 
@@ -52,7 +53,9 @@ def add_image(views: Views, name: str, *chain: str, use: ImageUse | None = None,
 
 
 def collectable(views: Views, *held: str) -> list[str]:
-    return [state.image_id for state in disk.collectable_images(views, held, NOW)]
+    claims = claims_of(views)
+    with claims.holding((ObjectKind.IMAGE, image_id) for image_id in held):
+        return [state.image_id for state in disk.collectable_images(views, claims, NOW)]
 
 
 def test_only_pulled_images_without_own_tags_or_recent_use_are_collected_oldest_first(views: Views) -> None:
@@ -96,11 +99,11 @@ def test_the_build_cache_has_no_image_that_a_user_has_pulled_or_loaded(views: Vi
 
 def test_an_unnamed_parent_goes_with_its_child_unless_a_container_uses_it(views: Views) -> None:
     add_image(views, "parent")
-    plans = RemovalPlans(views.images, views.containers)
-    assert plans.of_leftover("parent").image == views.images.get("parent")
+    plans = RemovalPlans(claims_of(views))
+    assert plans.of_leftover("parent", by_prune=False).image == views.images.get("parent")
     container = ContainerState(container_id=ContainerID("web"), status=Status.EXITED, image_id=ImageID("parent"))
     views.containers.settle("container:web", container)
-    assert plans.of_leftover("parent") is None
+    assert plans.of_leftover("parent", by_prune=False) is None
 
 
 def test_a_shared_layer_counts_for_the_last_image_that_has_it(views: Views) -> None:
@@ -109,7 +112,10 @@ def test_a_shared_layer_counts_for_the_last_image_that_has_it(views: Views) -> N
 
     def freed(needed_bytes: int) -> list[int]:
         return [
-            size for _, size in disk.images_to_collect(views, disk.collectable_images(views, (), NOW), needed_bytes)
+            size
+            for _, size in disk.images_to_collect(
+                views, disk.collectable_images(views, claims_of(views), NOW), needed_bytes
+            )
         ]
 
     assert (freed(110), freed(111), freed(1000)) == ([110], [110, 110], [110, 110, 220])
@@ -167,5 +173,5 @@ def test_one_prune_removes_a_tagged_parent_with_its_child(views: Views) -> None:
     add_image(views, "child", "parent", "child", parent="parent")
     tags = {f"docker.io/library/{name}:latest": image_alone(ImageID(name)) for name in ("parent", "child")}
     views.images.rehearse(change_names(views.images, tags, at=0))
-    removals = ImagePrune(views.images, views.containers).removals(lambda _: True, only_dangling=False)
+    removals = ImagePrune(claims_of(views)).removals(lambda _: True, only_dangling=False)
     assert [(removal.image.image_id, removal.delete) for removal in removals] == [("child", True), ("parent", True)]

@@ -14,7 +14,10 @@ from engine.planning.image.references import tag_reference
 from engine.planning.image.removal import RemovalPlans
 from engine.planning.network import config_networks, ipam
 from engine.planning.network.requests import CreateNetworkBody, IPAMConfigBody
-from engine.projections.images import Images, Names
+from engine.projections.events.feed import EventsFeed
+from engine.projections.images import Names
+from engine.projections.views import Views
+from tests.support.parts.views import claims_of
 
 IMAGE = "sha256:" + "e5" * 32
 
@@ -38,15 +41,15 @@ def test_an_invalid_tag_is_a_client_error() -> None:
 
 def test_an_image_with_a_child_is_not_deleted_even_by_force() -> None:
     child = ImageState(image_id="child", status=ImageStatus.READY, parent=IMAGE)
-    images = Images()
-    images.changed(child.image_id, None, child)
-    conflict = RemovalPlans(images, None).conflict(ImageState(image_id=IMAGE), references=(), force=True)
+    views = Views.empty(EventsFeed())
+    views.images.changed(child.image_id, None, child)
+    conflict = RemovalPlans(claims_of(views)).conflict(ImageState(image_id=IMAGE), references=(), force=True)
     assert conflict.refusal().message.endswith("(cannot be forced) - image has dependent child images")
 
 
 def test_a_prune_keeps_the_tags_of_a_repository_that_a_container_names_by_digest() -> None:
-    user = ContainerState(container_id="c", config=ContainerConfig(image=f"app@{IMAGE}"))
-    containers = SimpleNamespace(using_image=lambda _: [user], mounting_image=lambda _: [])
+    user = ContainerState(container_id="c", image_id=IMAGE, config=ContainerConfig(image=f"app@{IMAGE}"))
     tags = ["docker.io/library/app:1", "docker.io/library/other:1"]
     images = SimpleNamespace(names_of=lambda _: Names.of(tags))
-    assert RemovalPlans(images, containers).unused_tags(ImageState(image_id=IMAGE)) == tags[1:]
+    claims = SimpleNamespace(images=images, users_of_image=lambda _: [user])
+    assert RemovalPlans(claims).unused_tags(ImageState(image_id=IMAGE)) == tags[1:]

@@ -26,7 +26,7 @@ from engine.planning.rollback import steps, targets
 from engine.planning.rollback.choice import choose_target
 from engine.planning.rollback.members import member_of
 from engine.projections.views import Views
-from tests.support.parts.views import views
+from tests.support.parts.views import claims_of, views
 
 __all__ = ["views"]
 APP = Member(container_id="app", name="app", role="app", images=("image",))
@@ -72,7 +72,7 @@ def test_an_image_of_a_deployment_keeps_one_record_after_its_expiry(views: Views
         image = RemovedImage(added=Mock(ImageAdded, layers=()), target=Mock(), deleted=name != "tag")
         removed = RemovedObject(kind=ObjectKind.IMAGE, key="image", name=name, image=image)
         views.kept.settle(f"kept:{name}", KeptState(kept_id=name, status=KeptStatus.KEPT, removed=removed))
-    assert [record.kept_id for record in targets.expirable(views, 1)] == ["earlier", "tag"]
+    assert [record.kept_id for record in claims_of(views).expirable(1)] == ["earlier", "tag"]
 
 
 def test_only_the_projects_own_unshared_networks_are_removed(views: Views) -> None:

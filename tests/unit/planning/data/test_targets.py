@@ -16,9 +16,12 @@ from engine.config.daemon import DaemonConfig
 from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason
+from engine.planning import disk
+from engine.planning.claims import Deleter
 from engine.planning.rollback import automatic, choice, targets
 from engine.planning.rollback.observations import Now
 from engine.projections.views import Views
+from tests.support.parts.views import claims_of
 from tests.unit.planning.data.objects import (
     EXITED,
     STOPPED,
@@ -204,12 +207,15 @@ def test_undo_keeps_what_deployments_need(
         kept(volume(), size=2),
     )
     put(views, SnapshotState(reference="data@2", status=SnapshotStatus.READY, size_bytes=1000), *states)
-    assert (ids(targets.evictable(views)), ids(targets.expirable(views, 199))) == (evictable, expirable)
-    assert targets.protected_sizes(views).get("app") == size
+    assert (ids(claims_of(views).discardable(Deleter.UNDO_SPACE)), ids(claims_of(views).expirable(199))) == (
+        evictable,
+        expirable,
+    )
+    assert disk.protected_sizes(views).get("app") == size
     assert targets.projects_needing(views) == {
         name: "app" for name in ALL if name not in expirable and (states or fields)
     }
-    assert ("old" in ids(targets.expirable(views, 200))) is False
+    assert ("old" in ids(claims_of(views).expirable(200))) is False
 
 
 @pytest.mark.parametrize(

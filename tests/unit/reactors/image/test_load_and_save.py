@@ -63,9 +63,9 @@ async def test_a_loaded_image_is_not_deleted_for_space_although_it_was_pulled_be
     async with running_engine(tmp_path, registry_port=registry) as engine:
         store = engine.store
         await engine.lines("POST", pull("alpine"))
-        assert collectable_images(store.views, (), store.clock.now_ns())
+        assert collectable_images(store.views, store.claims, store.clock.now_ns())
         await engine.lines("POST", "/images/load", image.docker_archive(name), headers=TAR)
-        assert not collectable_images(store.views, (), store.clock.now_ns())
+        assert not collectable_images(store.views, store.claims, store.clock.now_ns())
 
 
 async def test_an_oci_layout_without_names_is_reported_by_its_id(tmp_path: Path) -> None:

@@ -307,9 +307,7 @@ async def test_a_restart_fails_open_transfers_finishes_removals_and_collects_orp
         await engine.execute(BeginTransfer(transfer_id="t" * 64, at=1, kind="pull", reference="x"))
         await engine.storage.blobs.ingest(once(b"orphan"))
         images = engine.store.views.images
-        await engine.execute(
-            *RemovalPlans(images, engine.store.views.containers).of("alpine", force=False).commands(images, 1)
-        )
+        await engine.execute(*RemovalPlans(engine.store.claims).of("alpine", force=False).commands(images, 1))
         assert await engine.images.recover() == 1
 
     async with running_engine(tmp_path, registry_port=registry, prepare=crash) as engine:

@@ -1,0 +1,272 @@
+"""Answers "who needs this?" for containers, images, volumes and networks, and says which answers stop which deleter.
+
+Everything that deletes objects without being given their names asks here: prunes and their dry runs, the freeing of
+disk space, and the limits of undo. See docs/internals/design/disk.md.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, IMAGE, NETWORK, VOLUME
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Decider
+from engine.aggregates.image.image import ImageStatus
+from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind
+from engine.aggregates.volume import VolumeState, released
+from engine.lib.errors import Reason, Rejected
+from engine.planning.rollback import targets
+from engine.planning.rollback.targets import ObjectKey
+from engine.planning.transactions import release_volume, volume_names
+from engine.projections.containers import Containers, images_of, networks_of
+from engine.projections.images import Images
+from engine.projections.views import Views
+
+S = TypeVar("S")
+
+
+class Claim(enum.Enum):
+    """A kind of reason to keep an object."""
+
+    IN_USE = "a container or a child image uses it, or a running boot, undo, rollback, build or transfer holds it"
+    LABEL = "it is labelled to be kept"
+    ROLLBACK_TARGET = "the current deployment of a project, or its rollback target, has it"
+    ROLLBACK = "a deployment of a project has it"
+    ROLLBACK_OF_REMOVED = "a deployment has it, even if that project has been removed"
+    UNDO = "a removed container that undo can restore has it"
+
+
+class Deleter(enum.Enum):
+    """Something that chooses objects to delete."""
+
+    PRUNE = enum.auto()
+    PRUNE_OF_PROTECTED = enum.auto()
+    """A prune with the filter `protected`, which names the objects."""
+    CACHE = enum.auto()
+    """The limits and prunes of the build cache, and `images-unused-for`. Undo does not keep what they delete."""
+    UNDO_SPACE = enum.auto()
+    UNDO_NUMBER = enum.auto()
+    UNDO_AGE = enum.auto()
+
+
+STOPPED_BY: dict[Deleter, tuple[Claim, ...]] = {
+    Deleter.PRUNE: (Claim.IN_USE, Claim.LABEL),
+    Deleter.PRUNE_OF_PROTECTED: (Claim.IN_USE,),
+    Deleter.CACHE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED, Claim.UNDO),
+    Deleter.UNDO_SPACE: (Claim.IN_USE, Claim.ROLLBACK_TARGET),
+    Deleter.UNDO_NUMBER: (Claim.IN_USE, Claim.ROLLBACK),
+    Deleter.UNDO_AGE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED),
+}
+"""A prune takes what a rollback or an undo needs, because undo then keeps it for them."""
+
+
+class NewestStates(Protocol):
+    """The part of the log that also knows the events that still wait for the disk."""
+
+    @property
+    def position(self) -> int: ...
+
+    def pending(self, decider: Decider[S]) -> list[S]: ...
+
+
+class Claims:
+    """The reasons to keep objects. An answer is valid until the next `await`, so a deleter commits with a `guard`.
+
+    Attributes:
+        containers: The containers that count as users.
+        images: The images that the answers are about.
+        holders: Functions that say whether a running task holds an object, for parts with holds of their own.
+    """
+
+    def __init__(self, views: Views, log: NewestStates) -> None:
+        self._views = views
+        self._log = log
+        self.containers = views.containers
+        self.images = views.images
+        self.holders: list[Callable[[ObjectKey], bool]] = []
+        self._held_objects: Counter[ObjectKey] = Counter()
+        self._held_records: Counter[str] = Counter()
+        self._cached: dict[Claim, tuple[int, set[ObjectKey]]] = {}
+
+    def assuming(self, *, containers: Containers | None = None, images: Images | None = None) -> Claims:
+        """Return the claims for a dry run, in which only these containers or images are left."""
+        other = copy.copy(self)
+        other.containers = self.containers if containers is None else containers
+        other.images = self.images if images is None else images
+        return other
+
+    # -- questions -----------------------------------------------------------------------------------------------------
+
+    def of(self, key: ObjectKey, among: Iterable[Claim] = Claim) -> Iterator[Claim]:
+        """Yield the reasons to keep an existing object, among the given kinds."""
+        for claim in among:
+            if claim is Claim.IN_USE:
+                applies = self._is_used(key) or self._is_held(key)
+            elif claim is Claim.LABEL:
+                applies = self._is_labelled(key)
+            else:
+                applies = key in self._kept_for(claim)
+            if applies:
+                yield claim
+
+    def allow(self, deleter: Deleter, key: ObjectKey) -> bool:
+        return not any(self.of(key, STOPPED_BY[deleter]))
+
+    def guard(self, deleter: Deleter, *keys: ObjectKey) -> Callable[[], None]:
+        """Return a `check` for `EventLog.execute`, which raises Rejected(CONFLICT) unless the objects may go."""
+
+        def check() -> None:
+            for kind, key in keys:
+                for claim in self.of((kind, key), STOPPED_BY[deleter]):
+                    raise Rejected(Reason.CONFLICT, f"{kind.value} {key} stays, because {claim.value}")
+
+        return check
+
+    def discardable(self, deleter: Deleter) -> list[KeptState]:
+        """Return the records of removed objects to which a limit of undo applies, oldest first."""
+        needed = {key for claim in STOPPED_BY[deleter] if claim is not Claim.IN_USE for key in self._kept_for(claim)}
+        exempt = {record.kept_id for record in targets.records_of(needed, self._views).values()}
+        listed = self._views.kept.listed()
+        return [
+            record for record in listed if record.kept_id not in exempt and record.kept_id not in self._held_records
+        ]
+
+    def expirable(self, now_ns: int) -> list[KeptState]:
+        """Return the records to which undo's limits on age and number apply, oldest first."""
+        by_age = {record.kept_id for record in self.discardable(Deleter.UNDO_AGE)}
+        records = self.discardable(Deleter.UNDO_NUMBER)
+        return [record for record in records if record.until > now_ns or record.kept_id in by_age]
+
+    def guard_records(self, deleter: Deleter, kept_ids: Collection[str]) -> Callable[[], None]:
+        """Like `guard`, for records of removed objects. Those that have ended meanwhile do not count."""
+
+        def check() -> None:
+            allowed = {record.kept_id for record in self.discardable(deleter)}
+            for record in filter(None, map(self._views.kept.get, kept_ids)):
+                if record.is_listed and record.kept_id not in allowed:
+                    raise Rejected(Reason.CONFLICT, f"the removed {record.removed} is needed again")
+
+        return check
+
+    def users_of_image(self, image_id: str) -> list[ContainerState]:
+        """Return the containers that were made from an image or mount it."""
+        users = (*self.containers.using_image(image_id), *self.containers.mounting_image(image_id))
+        pending = (state for state in self._log.pending(CONTAINER) if image_id in images_of(state))
+        return list({state.container_id: state for state in (*users, *pending)}.values())
+
+    def has_child(self, image_id: str) -> bool:
+        pending = [state.parent for state in self._log.pending(IMAGE) if state.status is ImageStatus.READY]
+        return image_id in self.images.parents or image_id in pending
+
+    # -- holds ---------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def holding(self, keys: Iterable[ObjectKey] = (), records: Collection[KeptState] = ()) -> Iterator[None]:
+        """Let objects count as in use during the block, and records of removed ones with what their containers need."""
+        held_objects = Counter((*keys, *(key for record in records for key in _needed_by(record))))
+        held_records = Counter(str(record.kept_id) for record in records)
+        self._held_objects += held_objects
+        self._held_records += held_records
+        try:
+            yield
+        finally:
+            self._held_objects -= held_objects
+            self._held_records -= held_records
+
+    @property
+    def held_records(self) -> frozenset[str]:
+        return frozenset(self._held_records)
+
+    # -- the reasons ---------------------------------------------------------------------------------------------------
+
+    def _is_used(self, key: ObjectKey) -> bool:
+        kind, name = key
+        match kind:
+            case ObjectKind.CONTAINER:
+                pending = (state for state in self._log.pending(CONTAINER) if state.container_id == name)
+                container = next(pending, self.containers.get(name))
+                return container is not None and container.status not in (Status.CREATED, Status.EXITED)
+            case ObjectKind.IMAGE:
+                return bool(self.users_of_image(name)) or self.has_child(name)
+            case ObjectKind.VOLUME:
+                volume = self._views.volumes.get(name)
+                is_pending = any(state.name == name and state.references for state in self._log.pending(VOLUME))
+                return is_pending or (volume is not None and any(map(self.containers.get, volume.references)))
+            case _:
+                return self._is_network_used(name)
+
+    def _is_network_used(self, network_id: str) -> bool:
+        """Return whether a container is connected to a network, or names it."""
+        pending = (state for state in self._log.pending(NETWORK) if state.network_id == network_id)
+        network = next(pending, self._views.networks.get(network_id))
+        if network is None:
+            return False
+        pending_names = {name for state in self._log.pending(CONTAINER) for name in networks_of(state)}
+        names = (network_id, network.settings.name)
+        return bool(network.endpoints) or any(
+            name in self.containers.networks or name in pending_names for name in names
+        )
+
+    def _is_held(self, key: ObjectKey) -> bool:
+        if key in self._held_objects or any(holds(key) for holds in self.holders):
+            return True
+        kind, name = key
+        if kind is ObjectKind.CONTAINER and self._views.kept.is_restoring(name):
+            return True  # An undo starts it when its dependencies are ready.
+        # Between the steps of a rollback, no container may refer to the object.
+        pending = (history.rollback for history in self._log.pending(DEPLOYMENT) if history.rollback)
+        rollbacks = (*self._views.deployments.rollbacks.values(), *pending)
+        return any(key in targets.objects_of((*rollback.wanted, *rollback.former)) for rollback in rollbacks)
+
+    def _is_labelled(self, key: ObjectKey) -> bool:
+        kind, name = key
+        if kind is ObjectKind.CONTAINER and (container := self._views.containers.get(name)):
+            return container.is_protected
+        if kind is ObjectKind.VOLUME and (volume := self._views.volumes.get(name)):
+            return is_protected_without(volume, filter(None, map(self._views.containers.get, volume.references)))
+        return False
+
+    def _kept_for(self, claim: Claim) -> set[ObjectKey]:
+        """Return the objects with a claim for a rollback or an undo. A deleter asks for many, so they are cached."""
+        views = self._views
+        revision = views.deployments.revision if claim is Claim.ROLLBACK_OF_REMOVED else self._log.position
+        if claim not in self._cached or self._cached[claim][0] != revision:
+            self._cached[claim] = (revision, _KEPT_FOR[claim](views))
+        return self._cached[claim][1]
+
+
+def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -> bool:
+    """Return whether a volume is protected once these containers are removed."""
+    for user in users:
+        volume = replace(volume, protected_by=released(volume, release_volume(user, volume.name)).protected_by)
+    return volume.is_protected
+
+
+def _needed_by(record: KeptState) -> Iterator[ObjectKey]:
+    """Yield the images, volumes and networks of a removed container."""
+    if (created := record.removed.container) is not None:
+        yield ObjectKind.IMAGE, created.image_id
+        yield from ((ObjectKind.IMAGE, point.image_id) for point in created.mounts if point.image_id)
+        yield from ((ObjectKind.VOLUME, name) for name in volume_names(created.mounts))
+        yield from ((ObjectKind.NETWORK, attachment.network_id) for attachment in created.networks)
+
+
+def _needed_for_undo(views: Views) -> set[ObjectKey]:
+    records = (record for record in views.kept if record.is_intact or record.status is KeptStatus.RESTORING)
+    return {key for record in records for key in _needed_by(record)}
+
+
+_KEPT_FOR: dict[Claim, Callable[[Views], set[ObjectKey]]] = {
+    Claim.ROLLBACK_TARGET: targets.protected_objects,
+    Claim.ROLLBACK: lambda views: targets.deployed_objects(targets.active_histories(views)),
+    Claim.ROLLBACK_OF_REMOVED: lambda views: targets.deployed_objects(views.deployments),
+    Claim.UNDO: _needed_for_undo,
+}

@@ -1,0 +1,15 @@
+"""No prune and no limit deletes what is in use. `ISHMAEL_SAMPLES` is the number of histories."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sampling import SEED, sample_size
+from tests.simulation.undo import races
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + sample_size(len(races.EPISODES))))
+def test_deleters_race_against_the_users_of_objects(seed: int) -> None:
+    races.run(seed)
