@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.image.reference import DEFAULT_TAG, parse
+from engine.aggregates.values.image.reference import parse
 from engine.lib.errors import Rejected
 from engine.lib.gocompat import regexp
 from replay.log import swarm_objects
-from replay.log.names import container_name, owner_of
+from replay.log.names import container_name, image_of, owner_of
 from replay.log.reader import LogReader
 from replay.log.state import AmbiguousNameError, UnknownNameError
 
@@ -40,7 +40,7 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     if container:
         return f"container:{container}"
     is_project = any(log.history(f"deployment:project/{name}"))
-    image = owner_of(log, NameKind.IMAGE, _full_image_name(name))
+    image = image_of(log, _full_image_name(name))
     if image and not is_project:
         return f"image:{image}"
     if ":" in reference:
@@ -87,4 +87,4 @@ def _full_image_name(name: str) -> str:
         parsed = parse(name)
     except Rejected:
         return ""
-    return f"{parsed.repository}:{parsed.tag or DEFAULT_TAG}"
+    return f"{parsed.repository}@{parsed.digest}" if parsed.digest else str(parsed.with_default_tag())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from engine.aggregates.container.events import ContainerCreated, ContainerRenamed
+from engine.aggregates.image.name import ImageNameSet
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.system.names import NameKind, NameReserved, name_key
 from engine.aggregates.values.ids import short
@@ -33,3 +34,10 @@ def owner_of(log: Log, kind: NameKind, name: str) -> str:
         if isinstance(recorded.event, NameReserved):
             owner = recorded.event.owner
     return owner
+
+
+def image_of(log: Log, name: str) -> str:
+    """Return the id of the image with which a canonical name was last set, or ""."""
+    events = (recorded.event for recorded in log.history(f"image_name:{name}"))
+    image_ids = [event.target.image_id for event in events if isinstance(event, ImageNameSet)]
+    return image_ids[-1] if image_ids else owner_of(log, NameKind.IMAGE, name)

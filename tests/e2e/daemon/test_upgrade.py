@@ -98,6 +98,8 @@ def test_old_names_of_images_can_be_moved_removed_and_restored(engine: Engine) -
     assert [tag for tag in tags(engine) if tag != "<none>:<none>"] == ["greeter:latest"]
     assert engine.json("/images/greeter/json")["Id"] == greeter
     engine.cli("tag", hello, "hello:1")
+    engine.cli("tag", "greeter", "copy")
+    assert "copy:latest" in engine.replay("why", "copy").stdout
     assert "image hello:1 exists" in engine.replay("why", "hello:1").stdout
 
 
