@@ -1,6 +1,7 @@
 """A manifest or an index in the blob store: one stream for each digest.
 
-It is recorded once, with what it names, and stays until the last image that it leads to is deleted.
+It is recorded once, with what it names, and stays until its last image is deleted, or a prune finds that no name
+leads to it.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class RecordIndex(Command, frozen=True, kw_only=True):
 
 
 class ForgetManifest(Command, frozen=True, kw_only=True):
-    """Forget a manifest or an index, in the transaction that deletes its last image."""
+    """Forget a manifest or an index, if it is recorded."""
 
     digest: Digest
 
@@ -59,7 +60,7 @@ class IndexRecorded(Event, frozen=True, kw_only=True):
 
 
 class ManifestForgotten(Event, frozen=True, kw_only=True):
-    """The manifest or index leads to no image any more."""
+    """The manifest or index has lost its last image, or its last name."""
 
     NAME: ClassVar[str] = "manifest.forgotten"
 

@@ -141,7 +141,7 @@ class ContainerFilter:
         ancestors = self._filters.get("ancestor")
         if "ancestor" not in self._filters:
             return None
-        image_ids = {image.image_id for value in ancestors if (image := self._views.images.lookup(value)) is not None}
+        image_ids = {image.image_id for value in ancestors for image in self._views.images.images_of_name(value)}
         grown = True
         while grown:  # images that were committed from one of them descend from it too
             children = {image.image_id for image in self._views.images if image.parent in image_ids}
@@ -173,7 +173,6 @@ def _port_range(key: str, value: str) -> tuple[str, int, int]:
 
 def image_name(state: ContainerState, images: Images) -> str:
     """Return the IMAGE column: the name from which the container was created, or the id if that name has moved."""
-    image = images.lookup(state.config.image)
-    if image is not None and image.image_id == state.image_id:
+    if any(image.image_id == state.image_id for image in images.images_of_name(state.config.image)):
         return state.config.image
     return state.image_id

@@ -11,6 +11,7 @@ from typing import Any
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.ids import ChainID
 from engine.aggregates.values.image.manifest import descriptor
+from engine.aggregates.values.image.reference import parse
 from engine.api.serializers import image_manifests
 from engine.api.serializers import images as serializers
 from engine.api.serializers.times import rfc3339_nano
@@ -40,23 +41,42 @@ class ImageSerializer:
         identity: bool,
     ) -> dict[str, Any]:
         """Return an entry of the list. The size of shared layers is computed only if `layer_uses` is given."""
-        containers = len(self._views.containers.using_image(state.image_id))
+        resolved = self._as_listed(state, names)
+        platforms = self._views.images.choices(resolved.target) if names.all else [resolved]
+        image_ids = {choice.image.image_id for choice in platforms}
+        containers = sum(len(self._views.containers.using_image(image_id)) for image_id in image_ids)
         facts = serializers.ListFacts(containers=containers, shared=layer_uses)
-        target = await self._target(self._as_listed(state, names), version, manifests=manifests, identity=identity)
-        return serializers.summary(state, names, facts, version) | target
+        target = await self._target(resolved, version, manifests=manifests, identity=identity)
+        return serializers.summary(state, self._current_first(names, resolved), facts, version) | target
 
     async def inspection(self, resolved: Resolved, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
         state = resolved.image
         names = self._views.images.names_of(state.image_id)
-        if resolved.name and resolved.name not in names.all:
+        if not names.all or (resolved.name and resolved.name not in names.all):
             names = self._views.images.names_leading_to(state.image_id)
-        elif not resolved.name and resolved.index is None and names.all:
+        elif not resolved.name and resolved.index is None:
             resolved = self._as_listed(state, names)
+        names = self._current_first(names, resolved)
         document = serializers.inspect(state, names, await self._images.configs.read(state), self._config, version)
         document["Metadata"]["LastUsedTime"] = rfc3339_nano(self._views.image_uses.get(state.image_id).used_at)
         if version >= (1, 53):
             document |= self._identity(state)
         return document | await self._target(resolved, version, manifests=manifests, identity=False)
+
+    def _current_first(self, names: Names, resolved: Resolved) -> Names:
+        """Put the digests of the shown target first, because scripts take `RepoDigests[0]` to sign or pin an image."""
+        repository = parse(resolved.name).repository if resolved.name else ""
+
+        def order(name: str) -> tuple[bool, bool, bool]:
+            digest = self._views.images.resolve(name).target.digest
+            is_other_repository = not name.startswith(f"{repository}@")
+            return (
+                digest not in (resolved.target.digest, resolved.digest),
+                is_other_repository,
+                digest != resolved.target.digest,
+            )
+
+        return Names(names.tags, tuple(sorted(names.digests, key=order))) if names.digests[1:] else names
 
     def _as_listed(self, state: ImageState, names: Names) -> Resolved:
         """Resolve the first name of an image, whose target its row in the list shows."""

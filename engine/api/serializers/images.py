@@ -52,7 +52,7 @@ def familiar(references: Iterable[str]) -> list[str]:
 def summary(state: ImageState, names: Names, facts: ListFacts, version: ApiVersion) -> dict[str, Any]:
     """Return an entry of `GET /images/json`."""
     tags = familiar(names.tags)
-    digests = familiar(names.digests)
+    digests = [parse(name).familiar for name in names.digests]
     if version < (1, 43) and not tags and not digests:
         tags = ["<none>:<none>"]
         digests = ["<none>@<none>"]
@@ -87,7 +87,7 @@ def inspect(
     document: dict[str, Any] = {
         "Id": state.image_id,
         "RepoTags": familiar(names.tags),
-        "RepoDigests": familiar(names.digests),
+        "RepoDigests": [parse(name).familiar for name in names.digests],
         "Created": config.created or (ZERO_TIME if version < (1, 44) else ""),
         "Config": container_config(config.config, version),
         "Architecture": config.architecture,

@@ -14,7 +14,6 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.aggregates.values.image.descriptor import OCI_MANIFEST, Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import ATTESTATION, Manifest, descriptor, parse_manifest
@@ -139,7 +138,9 @@ class CacheTransfers:
             self._enforcer.check_cache(reference)
         remote = await self._open_remote(build, backend)
         has_local_cache = False
-        for image in self._images_named(backend.attributes["ref"]) if reference is not None else ():
+        for image in (
+            self._store.views.images.images_of_name(backend.attributes["ref"]) if reference is not None else ()
+        ):
             await build.hold.add(self._store.views.images.blobs_of(image))
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
             self._add_own_steps(build, backend, self._steps_of(remote, config, [layer.blob for layer in image.layers]))
@@ -178,13 +179,6 @@ class CacheTransfers:
             imports.readings.update(step.readings)
             if step.refresh_key and imports.refreshed_at.get(step.refresh_key, 0) < step.not_before <= now:
                 imports.refreshed_at[step.refresh_key] = step.not_before
-
-    def _images_named(self, name: str) -> Sequence[ImageState]:
-        """Return the local images of all platforms that a name stands for."""
-        images = self._store.views.images
-        if images.lookup(name) is None:
-            return ()
-        return [choice.image for choice in images.choices(images.resolve(name).target)]
 
     def _steps_of(self, remote: Store, config: CacheConfig, layers: Sequence[Descriptor]) -> list[ImportedStep]:
         """Return the steps of a cache."""

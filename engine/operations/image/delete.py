@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageRemoved, ImageState, ImageStatus
+from engine.aggregates.image.manifest import ForgetManifest
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
@@ -104,23 +105,33 @@ class ImageRemovals:
             reclaimed_bytes = 0
             async for listed in Yielding(children_first(images)):
                 state = images.get(listed.image_id)  # The list is as old as the prune.
-                if state is None or not is_prunable_image(state, images, only_dangling=only_dangling):
-                    continue
-                if not matches(state):
+                if state is None or not matches(state):
                     continue
                 platforms = self._plans.platforms_of(images.names_of(state.image_id).all)
                 sizes = {str(layer.chain_id): layer.size for image in (state, *platforms) for layer in image.layers}
-                try:
-                    records = await self._remove_unused(state, cause)
-                    if not only_dangling and not records:
-                        records = await self._remove_unused_tags(state, cause)
-                except Rejected:
-                    continue  # another request removed or used it meanwhile
+                records: list[Record] = []
+                with suppress(Rejected):  # Another request has removed or used it meanwhile.
+                    superseded = partial(self._plans.of_superseded, state)
+                    records += await self._perform(superseded, prune=True, cause=cause, needs_space=True)
+                    if is_prunable_image(images.find(state.image_id), images, only_dangling=only_dangling):
+                        unused = await self._remove_unused(state, cause)
+                        records += unused if only_dangling or unused else await self._remove_unused_tags(state, cause)
                 all_records += records
                 reclaimed_bytes += sum(sizes.get(record.get("Deleted", ""), 0) for record in records)
+            await self._forget_unreachable_documents(cause)
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._store, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
+
+    async def _forget_unreachable_documents(self, cause: Cause) -> None:
+        """Forget the indexes and manifests that only former names of images had, once undo has forgotten those."""
+        views = self._store.views
+        async with self._images.registrar.names_lock:
+            removed = filter(None, (record.removed.image for record in views.kept))
+            kept = (target for image in removed for target in (*image.tags.values(), *image.digests.values()))
+            commands = [ForgetManifest(digest=digest) for digest in views.images.unreachable_documents(kept)]
+            with trio.CancelScope(shield=True):  # The next holder of the lock must see this commit.
+                await self._store.execute_in_batches(commands, cause)
 
     def _matcher(self, filters: Filters) -> Matcher:
         """Return the function that applies a prune's filters. Raises Rejected(INVALID)."""

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage
 from engine.aggregates.kept import ObjectKind
@@ -107,7 +108,9 @@ class RemovalPlans:
         for name in given:
             without_image = replace(targets[name], without=(*targets[name].without, state.image_id))
             if rest := self._images.default_of(without_image):
-                narrowed[name] = replace(targets[name] if delete else without_image, image_id=rest.image.image_id)
+                is_pinned = targets[name].is_pinned and rest.image.image_id == targets[name].image_id
+                target = targets[name] if delete else without_image
+                narrowed[name] = replace(target, image_id=rest.image.image_id, is_pinned=is_pinned)
         emptied = Names.of(name for name in given if name not in narrowed).all
         return Removal(image=state, names=emptied, delete=delete, narrowed=narrowed)
 
@@ -135,14 +138,15 @@ class RemovalPlans:
         state = resolved.image
         listed = self._images.names_of(state.image_id)
         if not force and single_reference(listed):
-            user = next(iter(self._claims.users_of_image(state.image_id)), None)
-            if user is not None:
+            for user in (*self._claims.users_of_image(state.image_id), *self._users_of_other_platforms(listed.all)):
                 raise Rejected(
                     Reason.CONFLICT,
                     f'conflict: unable to remove repository reference "{text}" (must force) - container '
                     f"{short(user.container_id)} is using its referenced image {short(state.image_id)}",
                 )
-        implied = _implied_digests(resolved.name, listed)
+        platforms = self.platforms_of([resolved.name])
+        all_listed = Names.of(name for image in platforms for name in self._images.names_of(image.image_id).all)
+        implied = _implied_digests(resolved.name, all_listed)
         names = (resolved.name, *implied)
         delete = not self._has_other_names(state, names) and self.conflict(state, references=(), force=force) is None
         return Removal(image=state, names=names, delete=delete, implied=implied)
@@ -152,6 +156,9 @@ class RemovalPlans:
         conflict = self.conflict(state, references=() if single_reference(listed) else listed.all, force=force)
         if conflict is not None:
             raise conflict.refusal()
+        for user in () if force else self._users_of_other_platforms(listed.all):
+            message = f"another platform of the image is being used by container {short(user.container_id)}"
+            raise Conflict(state.image_id, message).refusal()
         if not self._images.is_other_platform(state.image_id):
             return self.of_all_names(state)
         name = self._images.names_leading_to(state.image_id).all[0]
@@ -168,6 +175,11 @@ class RemovalPlans:
         """Remove an image with the names for which it is listed. It stays if it is also a platform of another name."""
         names = self._images.names_of(state.image_id).all
         return Removal(image=state, names=names, delete=not self._has_other_names(state, names))
+
+    def _users_of_other_platforms(self, names: Iterable[str]) -> list[ContainerState]:
+        """Return the containers of those platforms of these names that are not listed for a name themselves."""
+        others = (image for image in self.platforms_of(names) if self._images.is_other_platform(image.image_id))
+        return [user for image in others for user in self._claims.users_of_image(image.image_id)]
 
     def _has_other_names(self, state: ImageState, names: Iterable[str]) -> bool:
         return not set(names).issuperset(self._images.names_leading_to(state.image_id).all)
@@ -197,6 +209,14 @@ class RemovalPlans:
         platforms = (state, *self.platforms_of(self._images.names_of(state.image_id).all))
         is_unused = all(self._claims.allow(Deleter.PRUNE, (ObjectKind.IMAGE, image.image_id)) for image in platforms)
         return self.of_all_names(state) if is_unused else None
+
+    def of_superseded(self, state: ImageState) -> Removal | None:
+        """Plan the prune of the digests that newer ones have replaced, unless a container names its image by one."""
+        digests = self._images.superseded_digests(self._images.names_of(state.image_id))
+        users = (user for image in self.platforms_of(digests) for user in self._claims.users_of_image(image.image_id))
+        in_use = {user.config.image.partition("@")[2] for user in users}
+        unused = tuple(name for name in digests if name.partition("@")[2] not in in_use)
+        return Removal(image=state, names=unused, delete=False) if unused else None
 
     def unused_tags(self, state: ImageState) -> list[str]:
         """Return the tags of an image that none of its containers refers to; none if the image has no container.

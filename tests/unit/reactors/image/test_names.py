@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from unittest.mock import patch
+from urllib.parse import quote
 
 import pytest
 
 from engine.aggregates.values.image.descriptor import OCI_INDEX
+from engine.api.serializers.container_filters import image_name
 from engine.config.daemon import DaemonConfig
 from engine.reactors.image import attestations
-from tests.support.images import OTHER_PLATFORM, TestImage, digest, image_of
+from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, TestImage, digest, image_of, layer_of
+from tests.support.parts.image_api import container
 from tests.support.parts.transfers import REPOSITORY, TOP, pull, push
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.reactors.image.test_indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
@@ -169,4 +172,46 @@ async def test_the_digest_of_an_index_stands_for_names_that_mean_different_platf
         await engine.lines("POST", pull("multi", platform="linux/s390x"))
         assert (await engine.ask("DELETE", f"/images/{index}"))[0] == 409
         assert (await engine.ask("DELETE", f"/images/{index}?force=1"))[0] == 200
+        assert await is_empty(engine)
+
+
+async def test_the_newest_digest_of_an_image_comes_first_and_a_prune_takes_the_earlier_ones(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for version in range(4):
+            foreign = on(OTHER_ARCHITECTURE, layer_of({"version": bytes([version])}))
+            index = registry.push_index(NAME, "latest", {PLATFORM: NATIVE, OTHER_PLATFORM: foreign})
+            for platform in (PLATFORM, OTHER_PLATFORM):
+                await engine.lines("POST", pull("multi", platform=platform))
+            assert (await engine.ask("GET", "/images/multi/json"))[1]["RepoDigests"][0] == f"multi@{index}"
+        _, forecast = await engine.ask("POST", "/images/prune?filters=" + quote('{"dry-run": ["true"]}'))
+        assert (await engine.ask("POST", "/images/prune"))[1] == forecast
+        assert (await engine.ask("GET", "/images/multi/json"))[1]["RepoDigests"] == [f"multi@{index}"]
+        needed = {index, *(digest(image.manifest) for image in (NATIVE, foreign)), *NATIVE.blobs, *foreign.blobs}
+        assert set((await engine.storage.layers.inventory()).blobs) == needed
+
+
+async def test_a_container_of_another_platform_uses_the_name(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
+        container_id = await container(engine, "multi")
+        await engine.lines("POST", pull("multi"))
+        assert image_name(engine.store.container(container_id), engine.store.views.images) == "multi"
+        assert [row["Containers"] for row in await listed(engine)] == [1]
+        assert (await engine.ask("GET", f"/images/{FOREIGN.image_id}/json"))[1]["RepoTags"] == ["multi:latest"]
+        for text in ("multi", NATIVE.image_id):
+            assert (await engine.ask("DELETE", f"/images/{text}"))[0] == 409
+
+
+async def test_the_digest_of_a_pushed_platform_goes_with_the_last_tag_of_its_repository(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={FOREIGN_QUERY}")
+        for name in (REPOSITORY, "multi"):
+            await engine.ask("DELETE", f"/images/{name}")
         assert await is_empty(engine)

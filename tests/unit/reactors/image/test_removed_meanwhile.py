@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from engine.aggregates.decider import Cause, Command
+from engine.aggregates.decider import Command
 from engine.aggregates.image.image import ReportImageRemoved
 from engine.eventlog.write.application import Committed
 from tests.deadlines import DEADLINE_S
@@ -109,10 +109,10 @@ async def test_the_later_of_two_concurrent_removals_discards_their_shared_layer(
             await engine.lines("POST", "/images/load", archive, headers=TAR)
         append = engine.store.log.execute
 
-        async def slow(*commands: Command, cause: Cause) -> Committed:
+        async def slow(*commands: Command, **options: Any) -> Committed:
             if isinstance(commands[0], ReportImageRemoved):
                 await trio.testing.wait_all_tasks_blocked(0.01)
-            return await append(*commands, cause=cause)
+            return await append(*commands, **options)
 
         monkeypatch.setattr(engine.store.log, "execute", slow)
         async with trio.open_nursery() as nursery:
