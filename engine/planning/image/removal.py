@@ -120,13 +120,13 @@ class RemovalPlans:
         digest = resolved.target.digest
         leading = self._images.names_leading_to(state.image_id).all
         names = Names.of(name for name in leading if self._images.resolve(name).target.digest == digest)
+        if leading and not names.all:
+            raise Rejected(Reason.NOT_FOUND, f"No such image: {digest}")
         if not force and len(names.tags) > 1:
             raise Conflict(digest, "image is referenced in multiple repositories").refusal()
         if not set(names.tags).issuperset(self._images.names_of(state.image_id).tags):
             return Removal(image=state, names=names.all, delete=False)
         removal = self._by_id(state, force)
-        if removal.image.image_id != state.image_id:
-            return removal
         all_names = Names.of({*removal.names, *names.all}).all  # Some may be listed for another platform.
         return replace(removal, names=all_names, delete=not self._has_other_names(state, all_names))
 

@@ -215,3 +215,13 @@ async def test_the_digest_of_a_pushed_platform_goes_with_the_last_tag_of_its_rep
         for name in (REPOSITORY, "multi"):
             await engine.ask("DELETE", f"/images/{name}")
         assert await is_empty(engine)
+
+
+async def test_the_digest_of_a_manifest_removes_no_name_of_its_index(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        for image in (NATIVE, FOREIGN):
+            assert (await engine.ask("DELETE", f"/images/{digest(image.manifest)}?force=1"))[0] == 404
+        assert await available(engine) == [True, True]
