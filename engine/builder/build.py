@@ -1,9 +1,9 @@
-"""The state of one build while it runs."""
+"""The state of one build while it runs, and what it shares with the other builds of its client's command."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Hashable, Iterable, Mapping
 from contextlib import asynccontextmanager
 
 import msgspec
@@ -76,8 +76,7 @@ class Imports(msgspec.Struct, frozen=True):
     """What a build has imported with `--cache-from`.
 
     Attributes:
-        caches: The caches that it has read, or got from a linked build.
-        own: The results in the caches that it has read itself, by cache.
+        caches: The caches that it has read.
         results: All results in them, by key.
         readings: The digests of the files that their steps have read.
         refreshed_at: The time of the latest refresh that they know, by `Step.refresh_key`.
@@ -85,7 +84,6 @@ class Imports(msgspec.Struct, frozen=True):
     """
 
     caches: set[str] = set()
-    own: dict[str, list[ImportedStep]] = {}
     results: dict[str, list[ImportedStep]] = {}
     readings: dict[str, str] = {}
     refreshed_at: dict[str, int] = {}
@@ -106,30 +104,32 @@ class UsedCacheMounts(msgspec.Struct, frozen=True):
     cleared: set[str] = set()
 
 
-class Sharing(msgspec.Struct, kw_only=True):
-    """What decides which caches and results a build shares with concurrent ones.
+class ClientCommand(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """The builds of one command of a client, such as the targets of a bake. It ends when none of them runs.
 
     Attributes:
-        group: An id that linked builds have in common. Two are linked if one has the result of the other as an input.
-        offered_results: The results of the graphs that its client can pass to another build.
-        download_locks: Held by the build that is fetching an entry of its `Build.downloads`.
-        started_at: The start of the build, as a Unix time in ns.
-        linked_since: The earliest start of the linked builds, for each vertex that they have in common.
-        origins: For each vertex of its inputs, the build that has defined it.
-        borrowers: For each vertex that it has defined, the sessions of the builds that have it in an input.
-        siblings: The builds whose client has named one of the same sessions, as for a common context of a bake file.
-        executed_by_others: The `Build.executed` of each build that has run at the same time. It may have ended.
+        id: What its builds have in common; see `BuildLifecycle.open_build`.
+        started_at: The start of its first build, as a Unix time in ns.
+        builds: Its builds, including those that have ended.
+        steps: For the digest of each step or source, the builds that have it, in the order of their arrival.
+        downloads: Repositories and URLs by the digest of their source: a build uses what its policy has seen.
+        download_locks: Held by the build that is fetching an entry of `downloads`.
+        runs: The runs of the steps that its builds have started, and so have given their secrets.
     """
 
-    group: str
-    offered_results: set[Input] = set()
-    download_locks: KeyedLocks = msgspec.field(default_factory=KeyedLocks)
+    id: Hashable = None
     started_at: int = 0
-    linked_since: dict[Digest, int] = {}
-    origins: dict[Digest, Build] = {}
-    borrowers: dict[Digest, list[str]] = {}
-    siblings: set[Build] = set()
-    executed_by_others: list[set[Digest]] = []
+    builds: list[Build] = []
+    steps: dict[Digest, list[Build]] = {}
+    downloads: dict[Digest, tuple[Result, Pin]] = {}
+    download_locks: KeyedLocks = msgspec.field(default_factory=KeyedLocks)
+    runs: set[str] = set()
+
+    def add_steps(self, build: Build, vertices: Iterable[Digest]) -> None:
+        """Record that a build has these vertices."""
+        for vertex in vertices:
+            if build not in (builds := self.steps.setdefault(vertex, [])):
+                builds.append(build)
 
 
 class Build:
@@ -165,7 +165,9 @@ class Build:
         self.snapshots: set[str] = set()
         """Snapshots of the results that this build uses. They are not discarded before it ends."""
         self.imports = Imports()
-        self.sharing = Sharing(group=build_id)
+        self.command = ClientCommand()
+        self.input_vertices: set[Digest] = set()
+        """The vertices that its client has taken from the results of other builds (`target:` in a bake file)."""
         self.preferred_runs: dict[Digest, str] = {}
         """What the lookahead has chosen for the vertices that it has seen; "" if it has found no result."""
         self.has_met_old_record = False
@@ -184,8 +186,6 @@ class Build:
         """The held blobs of snapshots, by snapshot and the limit of its times."""
         self.executed: set[Digest] = set()
         self.pins: dict[Digest, Pin] = {}
-        self.downloads: dict[Digest, tuple[Result, Pin]] = {}
-        """Repositories and URLs by the digest of their source: a build uses what its policy has seen."""
         self.solved: dict[Digest, SolvedStep] = {}
         self.images: list[ImageID] = []
         self.frontend = ""
@@ -212,23 +212,27 @@ class Build:
         finally:
             self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
 
-    def origin_of(self, vertex: Digest) -> Build:
-        """Return the build that has defined a vertex: this one, unless the vertex has come with an input."""
-        return self.sharing.origins.get(vertex, self)
+    def builds_with(self, vertex: Digest) -> list[Build]:
+        """Return this build, and then the others of its command that have a vertex. They may have ended."""
+        return [self, *(build for build in self.command.steps.get(vertex, ()) if build is not self)]
 
-    def with_origins(self) -> set[Build]:
-        """Return this build, and those that have defined its inputs. They may have ended."""
-        return {self, *self.sharing.origins.values()}
+    def sessions_for(self, vertex: Digest) -> list[str]:
+        """Return the sessions that are asked, in this order, for the secrets and ssh agents of a vertex.
 
-    def sessions_for(self, vertex: Digest) -> tuple[str, ...]:
-        """Return the sessions that are asked, in this order, for the secrets and ssh agents of a vertex."""
-        origin = self.origin_of(vertex)
-        siblings = sorted(sibling.session for sibling in origin.sharing.siblings if vertex in sibling.vertices)
-        return tuple(dict.fromkeys((origin.session, *origin.sharing.borrowers.get(vertex, ()), *siblings)))
+        Builds that have it in an input come last, so that a base has its own secrets, whichever build runs its steps.
+        """
+        builds = sorted(self.builds_with(vertex), key=lambda build: vertex in build.input_vertices)
+        return [build.session for build in builds]
+
+    def imported_results(self, vertex: Digest, key: str) -> list[ImportedStep]:
+        """Return the results with a key in the caches that the builds with a vertex have imported."""
+        return [entry for build in self.builds_with(vertex) for entry in build.imports.results.get(key, ())]
 
     def imported_mount(self, name: str) -> ImportedStep | None:
-        """Return a cache mount from the first imported cache that has it."""
-        return next((entry for entry in self.imports.results.get(mount_key(name), ()) if 0 in entry.step.outputs), None)
+        """Return a cache mount from the first imported cache of its command that has it, beginning with its own."""
+        builds = (self, *self.command.builds)
+        entries = (entry for build in builds for entry in build.imports.results.get(mount_key(name), ()))
+        return next((entry for entry in entries if 0 in entry.step.outputs), None)
 
     def withdraw(self, digest: Digest) -> None:
         """Forget the result of a vertex, and of all that depend on it, so that they are solved again."""

@@ -91,7 +91,6 @@ class Builder:
             caches=caches,
             trees=trees,
             entropy=store.entropy,
-            active_builds=self._lifecycle.active,
         )
         job_dependencies = JobDependencies(
             clock=store.clock,

@@ -1,19 +1,19 @@
 """The life cycle of a build.
 
 A build is in the log before anything is done for it. However it ends, its end is recorded and its temporary snapshots
-are discarded.
+are discarded when the last build of its client's command has ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 import trio
 
 from engine.aggregates.builder.build import BeginBuild, ReportBuildFailed
 from engine.aggregates.decider import Cause, Command
-from engine.builder.build import Build, Settings
+from engine.builder.build import Build, ClientCommand, Settings
 from engine.builder.documents.redaction import shortened, without_arguments, without_values
 from engine.builder.progress import Progress
 from engine.builder.session.source_cache import SourceCache
@@ -32,7 +32,6 @@ class BuildLifecycle:
 
     Attributes:
         worker: On which the builds run.
-        active: The running builds.
     """
 
     def __init__(
@@ -50,13 +49,14 @@ class BuildLifecycle:
         self._source_cache = source_cache
         self._schedule_sweep = schedule_sweep
         self.worker = worker
-        self.active: list[Build] = []
+        self._active: list[Build] = []
+        self._commands: dict[Hashable, ClientCommand] = {}
         self._cancel_scopes: dict[str, trio.CancelScope] = {}
         """The scopes of builds by the client's id, for `/build/cancel`."""
 
     def in_use(self) -> set[Build]:
-        """Return the builds whose snapshots must stay: the active ones, and those whose downloads they share."""
-        return {used for build in self.active for used in build.with_origins()}
+        """Return the builds whose snapshots must stay: all of each command that has not ended."""
+        return {build for command in self._commands.values() for build in command.builds}
 
     def cancel(self, client_id: str) -> None:
         """Cancel a build by the id that its client chose. Nothing happens if there is none."""
@@ -75,6 +75,7 @@ class BuildLifecycle:
         names: Sequence[str],
         client_id: str = "",
         reference: str = "",
+        command_id: Hashable = None,
         is_recorded: bool = True,
         progress: Progress | None = None,
     ) -> AsyncIterator[Build]:
@@ -88,6 +89,7 @@ class BuildLifecycle:
             names: The names for the image.
             client_id: The id with which the client can cancel it.
             reference: The build's name in the history of builds.
+            command_id: Equal for the builds of one command of a client; None for a build that shares with no other.
             is_recorded: False for a client's query in the form of a build.
             progress: Receives the progress; None for a new one.
         """
@@ -101,7 +103,7 @@ class BuildLifecycle:
         )
         async with self._staging.hold() as hold:
             build = Build(begin.build_id, cause, settings, hold, progress)
-            build.sharing.started_at = begin.at
+            build.command = ClientCommand(id=command_id or build.build_id, started_at=begin.at)
             build.options = options
             build.reference = begin.reference or begin.build_id
             await self._record(build, begin, is_recorded=is_recorded)
@@ -110,10 +112,9 @@ class BuildLifecycle:
 
     @asynccontextmanager
     async def _running(self, build: Build, client_id: str, *, is_recorded: bool) -> AsyncIterator[None]:
-        for other in self.active:
-            other.sharing.executed_by_others.append(build.executed)
-            build.sharing.executed_by_others.append(other.executed)
-        self.active.append(build)
+        command = build.command = self._commands.setdefault(build.command.id, build.command)
+        command.builds.append(build)
+        self._active.append(build)
         scope = trio.CancelScope()
         if client_id:
             self._cancel_scopes[client_id] = scope
@@ -132,18 +133,22 @@ class BuildLifecycle:
             raise
         finally:
             self._cancel_scopes.pop(client_id, None)
-            self.active.remove(build)
-            with trio.CancelScope(shield=True):
-                for unused in build.with_origins() - self.in_use():
-                    await self._release(unused)
+            self._active.remove(build)
+            if not any(other.command is command for other in self._active):
+                with trio.CancelScope(shield=True):
+                    await self._end(command)
             if is_recorded or build.vertices:
                 self._schedule_sweep()  # replaced results, and what could not be discarded
 
-    async def _release(self, build: Build) -> None:
-        with suppress(DriverError):  # the sweep tries again.
-            await self._source_cache.release(build)
-            for snapshot in build.temporary:
-                await self._trees.discard(snapshot)
+    async def _end(self, command: ClientCommand) -> None:
+        del self._commands[command.id]
+        command.steps.clear()  # Without these cycles, the builds are freed at once.
+        while command.builds:
+            build = command.builds.pop()
+            with suppress(DriverError):  # the sweep tries again.
+                await self._source_cache.release(build)
+                for snapshot in build.temporary:
+                    await self._trees.discard(snapshot)
 
     async def _record(self, build: Build, command: Command, *, is_recorded: bool) -> None:
         if is_recorded:

@@ -142,32 +142,19 @@ class CacheTransfers:
         for image in self._images_named(backend.attributes["ref"]) if reference is not None else ():
             await build.hold.add(self._store.views.images.blobs_of(image))
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
-            self._add_own_steps(build, backend, self._steps_of(remote, config, [layer.blob for layer in image.layers]))
+            self._add_steps(build, self._steps_of(remote, config, [layer.blob for layer in image.layers]))
             has_local_cache = has_local_cache or bool(config.steps or config.has_old_format) or not build.session
             yield config
         if reference is not None and has_local_cache and (not build.session or "/" not in reference.familiar_name):
             return
         try:
             async for config, steps in self._read(remote):
-                self._add_own_steps(build, backend, steps)
+                self._add_steps(build, steps)
                 yield config
         except (Rejected, DriverError) as error:
             if not has_local_cache:
                 raise
             progress.write(2, f"using only the local image: {error.message}\n".encode())
-
-    def share(self, builds: Sequence[Build]) -> None:
-        """Give each build the caches that the others have read, so that their common steps have the same choices."""
-        caches = {name: steps for build in builds for name, steps in build.imports.own.items()}
-        for build in builds:
-            for name, steps in caches.items():
-                if name not in build.imports.caches:
-                    build.imports.caches.add(name)
-                    self._add_steps(build, steps)
-
-    def _add_own_steps(self, build: Build, backend: Exporter, steps: Sequence[ImportedStep]) -> None:
-        build.imports.own.setdefault(repr(backend), []).extend(steps)
-        self._add_steps(build, steps)
 
     def _add_steps(self, build: Build, steps: Iterable[ImportedStep]) -> None:
         imports = build.imports
@@ -273,7 +260,8 @@ class CacheTransfers:
         trees = list(all_trees if output.is_max_mode else results)
         packed = await self._packer.pack(build, (snapshot for tree in trees for snapshot in tree))
         local_layers = {layer.diff_id: layer for layer in packed.values()}
-        imported = (entry for entries in build.imports.results.values() for entry in entries)
+        importers = (*build.command.builds, build)  # Its own caches win, because the others' sessions may have ended.
+        imported = (entry for other in importers for entries in other.imports.results.values() for entry in entries)
         origins = {diff_id: origin for origin in imported for diff_id in origin.step.diff_ids}
         imported_layers = origins.keys() if output.is_max_mode else ()
         own_steps = [

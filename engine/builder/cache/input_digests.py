@@ -75,7 +75,8 @@ class InputDigests:
         name = digest_of(msgspec.json.encode((result_identity, reading.selections)))
         if result.is_volatile:
             return name
-        imported = build.imports.readings.get(name) if result.deferred else None
+        importers = build.builds_with(Digest(edge.digest)) if result.deferred else ()
+        imported = next((other.imports.readings[name] for other in importers if name in other.imports.readings), None)
         file_digests[name] = (
             await self._digest_files(build, result, edge, reading.selections) if imported is None else imported
         )

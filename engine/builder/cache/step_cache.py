@@ -132,29 +132,30 @@ class StepCache:
         if not build.has_met_old_record and any(not old.made_at for old in self._recorded(solved.step.key)):
             build.has_met_old_record = True
             VertexProgress(build.progress, vertex.digest, self._store.clock).write(2, OLD_RECORDS.encode())
-        return replace(solved, step=replace(solved.step, not_before=self._refreshed_at(build, solved.step))), False
+        not_before = self._refreshed_at(build, vertex, solved.step)
+        return replace(solved, step=replace(solved.step, not_before=not_before)), False
 
     async def _from_concurrent_refresh(self, build: Build, vertex: Vertex, step: Step) -> Step | None:
-        """Return the first result that `--no-cache` has made since this build, or a linked one, has started.
+        """Return the first result that `--no-cache` has made since the command of this build has started.
 
-        Secrets are not in keys, and a new one is a reason for `--no-cache`. So only linked builds share such steps.
+        Secrets are not in keys, and a new one is a reason for `--no-cache`. So commands do not share such steps.
         """
-        if needs_its_client(vertex.operation) and vertex.digest not in build.sharing.linked_since:
-            return None
-        since = build.sharing.linked_since.get(vertex.digest, build.sharing.started_at)
+        since = build.command.started_at
         now = self._store.clock.now_ns()
         for result in self._recorded(step.key):
+            if needs_its_client(vertex.operation) and result.run not in build.command.runs:
+                continue
             if result.ignores_cache and since < result.made_at <= now and await self._hold(build, result):
                 return replace(result, name=step.name)
         return None
 
     def _usable_runs(self, build: Build, vertex: Vertex, solved: SolvedStep) -> list[SolvedStep]:
         """Return the step once for each run that it may get, without outputs, and the best first."""
-        step = replace(solved.step, not_before=self._refreshed_at(build, solved.step))
+        step = replace(solved.step, not_before=self._refreshed_at(build, vertex, solved.step))
         oldest = max(step.not_before, 1)  # records of earlier versions have no time
         imported = [
             entry
-            for entry in build.imports.results.get(step.key, ())
+            for entry in build.imported_results(vertex.digest, step.key)
             if entry.step.made_at >= oldest and bool(entry.step.run) == has_runs(vertex)
         ]
         local = [result for result in self._allowed(build, step.key) if result.made_at >= oldest]
@@ -174,9 +175,11 @@ class StepCache:
             runs.setdefault(result.run, replace(solved, step=run, imported=tuple(entries[result.run])))
         return list(runs.values())
 
-    def _refreshed_at(self, build: Build, step: Step) -> int:
+    def _refreshed_at(self, build: Build, vertex: Vertex, step: Step) -> int:
         """Return the time before which the results of a step are out of date. One in the future does not count."""
-        imported = build.imports.refreshed_at.get(step.refresh_key, 0)
+        imported = max(
+            other.imports.refreshed_at.get(step.refresh_key, 0) for other in build.builds_with(vertex.digest)
+        )
         local = self._store.views.steps.refreshed_at(step.refresh_key)
         # With `cache_from`, the user has chosen the images, however old they are.
         if build.settings.cache_from is not None or local > self._store.clock.now_ns():

@@ -102,7 +102,6 @@ class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     caches: CacheTransfers
     trees: BuildTrees
     entropy: Entropy
-    active_builds: Sequence[Build]
 
 
 class Bridge:
@@ -141,9 +140,11 @@ class Bridge:
 
     def reads_from(self, session_id: str) -> bool:
         """Return whether the build may read from this session of another build."""
-        origins = self._build.sharing.origins.values()
-        return bare_id(session_id) in self._build.named_sessions or any(
-            origin.session == session_id for origin in origins
+        build = self._build
+        return bare_id(session_id) in build.named_sessions or any(
+            other.session == session_id and vertex not in other.input_vertices
+            for vertex in build.input_vertices
+            for other in build.builds_with(vertex)
         )
 
     def graph_of(self, ref: str) -> Graph:
@@ -208,10 +209,11 @@ class Bridge:
         if not self._is_image:
             build.frontend = frontend
             build.options = options
+            build.input_vertices.update(*(graph.vertices for graph in graphs.values()))
+            build.command.add_steps(build, build.input_vertices)
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import_caches([Exporter(type="registry", attributes={"ref": name}) for name in names])
-        self._link_builds(list(graphs.values()))
         if frontend == GATEWAY and source != DOCKERFILE and not is_builtin(source):
             return await self._run_image(request, inputs)
         outcome = await self._dependencies.frontend.run(build, request)
@@ -258,42 +260,6 @@ class Bridge:
         if not self._is_image:
             await self._dependencies.caches.load(self._build, backends)
 
-    def _link_builds(self, inputs: Sequence[Graph]) -> None:
-        """Share caches and runs with the builds whose results are the client's inputs (`target:` in a bake file)."""
-        if self._is_image:
-            return
-        active = self._dependencies.active_builds
-        results = {graph.result for graph in inputs}
-        groups = {
-            self._build.sharing.group,
-            *(build.sharing.group for build in active if build.sharing.offered_results & results),
-        }
-        linked = [build for build in active if build.sharing.group in groups]
-        first_start = min(build.sharing.started_at for build in (self._build, *linked))
-        linked_since = {digest: first_start for graph in inputs for digest in graph.vertices}
-        for build in linked:
-            build.sharing.group = self._build.sharing.group
-            build.sharing.linked_since |= linked_since
-        self._dependencies.caches.share(linked)
-        for graph in inputs:
-            self._record_origins(graph, linked)
-        for build in active:
-            if build is not self._build and build.named_sessions & self._build.named_sessions:
-                build.sharing.siblings.add(self._build)
-                self._build.sharing.siblings.add(build)
-
-    def _record_origins(self, graph: Graph, linked: Sequence[Build]) -> None:
-        """Note where an input's vertices come from, so that it does not matter which build reaches them first."""
-        build = self._build
-        offering = [other for other in linked if other is not build and graph.result in other.sharing.offered_results]
-        if not offering:
-            return
-        # An earlier bake that still runs may have offered the same graph.
-        newest = max(offering, key=lambda other: other.sharing.started_at)
-        for digest in graph.vertices.keys() - build.sharing.origins.keys():
-            origin = build.sharing.origins[digest] = newest.origin_of(digest)
-            origin.sharing.borrowers.setdefault(digest, []).append(build.session)
-
     async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
         """Read a graph of the caller, apply its policies for this graph, and admit the sessions that it names."""
         graph = await read_graph(definition)
@@ -332,7 +298,7 @@ class Bridge:
         if self._build.graph_bytes > GRAPH_BYTES_MAX:
             raise invalid(f"the graphs of the build are larger than {GRAPH_BYTES_MAX} bytes")
         self._graphs[ref.id] = graph
-        self._build.sharing.offered_results.add(graph.result)
+        self._build.command.add_steps(self._build, graph.vertices)
         return ref
 
     async def _tree(self, ref: str) -> Tree:

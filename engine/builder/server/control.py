@@ -8,7 +8,7 @@ moby/buildkit control/control.go.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 
@@ -162,13 +162,15 @@ class Control:
         request = await read_request(call, pb.SolveRequest)
         if trace := traceparent(call.metadata.get("traceparent", "")):
             cause = replace(cause, correlation=trace["trace"])
+        # A trace id alone does not identify a command: clients choose it, and all commands of a CI job may inherit one.
+        command_id = (call.connection, trace["trace"] if trace else "")
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
         progress = self._progress[request.ref] = Progress()
         details = BuildDetails(progress=progress)
         try:
             job = self._new_job(request)
-            response = await self._run(job, request, progress, cause)
+            response = await self._run(job, request, progress, cause, command_id)
             details = BuildDetails(progress=progress, response=response, provenances=job.provenances)
         except (Rejected, DriverError) as error:
             details = BuildDetails(
@@ -185,7 +187,9 @@ class Control:
                 await self._changed.next.wait()
         return encode(pb.SolveResponse(exporter_response=response))
 
-    async def _run(self, job: Job, request: pb.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:
+    async def _run(
+        self, job: Job, request: pb.SolveRequest, progress: Progress, cause: Cause, command_id: Hashable
+    ) -> Mapping[str, str]:
         settings = Settings(
             entitlements=self._worker.entitlements(tuple(request.entitlements)),
             platform=self._worker.platform,
@@ -201,6 +205,7 @@ class Control:
             is_recorded=not request.internal,
             progress=progress,
             reference=request.ref,
+            command_id=command_id,
         )
         async with (
             opening as build,

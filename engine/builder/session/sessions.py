@@ -182,15 +182,15 @@ class Sessions:
         return await self.get(session_id or build.session)
 
     async def _call(self, build: Build, session_id: str, method: str, request: bytes) -> bytes | None:
-        """Call a method in the session of a build, or of a linked one.
+        """Call a method in the session of a build, or of another one of its command.
 
         Returns:
-            None if the client does not provide the method, or if the linked build has left.
+            None if the client does not provide the method, or if the other build has left.
         Raises:
             DriverError: The build's own client has disconnected.
         """
-        is_linked = session_id != build.session
-        if not session_id or (is_linked and bare_id(session_id) not in self._connected):
+        is_foreign = session_id != build.session
+        if not session_id or (is_foreign and bare_id(session_id) not in self._connected):
             return None
         session = await self.get(session_id)
         if not session.offers(method):
@@ -198,7 +198,7 @@ class Sessions:
         try:
             return await session.caller.call(method, request)
         except StreamClosedError as error:
-            if is_linked:
+            if is_foreign:
                 return None
             raise DriverError("session", f"the client has disconnected: {error}", kind=ErrorKind.UNAVAILABLE) from error
 
@@ -240,9 +240,9 @@ class Sessions:
             raise DriverError("secret", f"invalid secret size {len(data)}", kind=ErrorKind.INVALID)
         return data
 
-    async def uploaded(self, build: Build, path: str) -> AsyncGenerator[bytes, None]:
+    async def uploaded(self, build: Build, vertex: Digest, path: str) -> AsyncGenerator[bytes, None]:
         """Yield the client's upload for a path: an archive that it reads from its stdin."""
-        session = await self.get(build.session)
+        session = await self.get(build.sessions_for(vertex)[0])
         if not session.offers(_UPLOAD):
             raise DriverError("session", "the client does not support uploads", kind=ErrorKind.INVALID)
         with session.calling(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session"))) as stream:

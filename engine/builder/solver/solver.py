@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.builder.build import BeginStep, ReportStepDone, ReportStepFailed, ReportStepsFound, Step
 from engine.aggregates.values.ids import Digest
-from engine.builder.build import Build
+from engine.builder.build import Build, ClientCommand
 from engine.builder.cache.input_digests import announce_readings
 from engine.builder.cache.mounts import caches_of, with_cache_names
 from engine.builder.cache.step_cache import StepCache, has_runs, needs_its_client
@@ -64,6 +64,8 @@ RUN_LENGTH = 32
 """Hexadecimal digits of the id of a run."""
 EXCERPTS_MAX = 8
 """The limit for one error. Each has a copy of its file."""
+
+_RunningName = tuple[str, str, bool, ClientCommand | None]
 
 logger = logging.getLogger("ishmael.build")
 
@@ -178,7 +180,7 @@ class Solver:
         self._processes = processes
         self._packer = packer
         self._nursery = nursery
-        self._running: dict[tuple[str, str, bool], _RunningStep] = {}
+        self._running: dict[_RunningName, _RunningStep] = {}
         self._cache = StepCache(store, trees)
         self.writing: set[str] = set()
         """Snapshots that steps are writing."""
@@ -300,7 +302,7 @@ class Solver:
                 case _:
                     result, is_cached = await self._lookup_or_produce(replace(pending, state=started))
         # buildx shows a vertex once for all targets of a bake file, and as cached if any of them says so.
-        if any(pending.vertex.digest in executed for executed in pending.build.sharing.executed_by_others):
+        if any(pending.vertex.digest in other.executed for other in pending.build.builds_with(pending.vertex.digest)):
             is_cached = False
         pending.build.progress.show(replace(started, completed_at=self._store.clock.now_ns(), cached=is_cached))
         return result
@@ -505,7 +507,7 @@ class Solver:
         If it has lost its inputs or secrets with another build, it is started again. `--no-cache` shares only with
         `--no-cache`, and the import of a result only with that of the same result.
         """
-        name = _running_name(step)
+        name = _running_name(build, vertex, step)
         while True:
             running = self._running.get(name)
             if running is None or running.scope.cancel_called:
@@ -551,7 +553,7 @@ class Solver:
             except Exception as failure:
                 error = failure
         running.has_ended = True
-        if self._running.get(name := _running_name(step)) is running:
+        if self._running.get(name := _running_name(build, vertex, step)) is running:
             del self._running[name]
         if result is None and error is None:
             error = DriverError("build", "context canceled")
@@ -601,6 +603,7 @@ class Solver:
         if not step.is_imported:
             run = self._store.entropy.hex_id()[:RUN_LENGTH] if has_runs(vertex) else ""
             completed = replace(completed, run=run, is_provisional=True)
+            build.command.runs.add(run)
         running.recorded_for = running.owner(build)
         report = ReportStepDone(build_id=running.recorded_for, at=ended, step=completed)
         try:
@@ -634,8 +637,10 @@ def _add_vertices(build: Build, graph: Graph) -> list[Vertex]:
     return new_vertices
 
 
-def _running_name(step: Step) -> tuple[str, str, bool]:
-    return step.key, step.run, step.ignores_cache
+def _running_name(build: Build, vertex: Vertex, step: Step) -> _RunningName:
+    """Return what builds must have in common to share a running step. A refresh uses its own command's secrets."""
+    is_private = step.ignores_cache and needs_its_client(vertex.operation)
+    return step.key, step.run, step.ignores_cache, build.command if is_private else None
 
 
 def _below_result(graph: Graph) -> dict[str, int]:

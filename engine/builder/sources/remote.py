@@ -65,7 +65,7 @@ class RemoteSources:
         url = _checked_url(source.identifier)
         attributes = source.attributes
         if urlsplit(url).hostname == UPLOADS:
-            async with aclosing(self._sessions.uploaded(build, urlsplit(url).path)) as chunks:
+            async with aclosing(self._sessions.uploaded(build, vertex.digest, urlsplit(url).path)) as chunks:
                 file = await self._save(build, source, WebContent(size=0, chunks=chunks))
         else:
             file = await self._download(build, source, await self._headers(build, vertex, url, attributes), guard)

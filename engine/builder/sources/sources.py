@@ -137,20 +137,18 @@ class Sources:
         return response
 
     async def _download(self, vertex: Vertex, build: Build) -> tuple[Result, Pin]:
-        """Fetch a repository or a URL, once for the build that has defined it and all that build on it."""
+        """Fetch a repository or a URL, once for all builds of a command."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
         attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
         key = make_vertex(replace(source, attributes=attributes)).digest
-        if key in build.downloads:
-            return build.downloads[key]
-        origin = build.origin_of(vertex.digest)
-        async with origin.sharing.download_locks.hold(key):
-            if key not in origin.downloads:
+        downloads = build.command.downloads
+        async with build.command.download_locks.hold(key):
+            if key not in downloads:
                 fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
                 async with guarding(self._store, self._drivers.egress, self._egress_list, build, key) as guard:
-                    origin.downloads.setdefault(key, await fetch(origin, vertex, guard))
-        return build.downloads.setdefault(key, origin.downloads[key])
+                    downloads[key] = await fetch(build, vertex, guard)
+        return downloads[key]
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
         """Return a context from the request, without the files that its `.dockerignore` excludes."""
@@ -335,7 +333,7 @@ class Sources:
             is_preferred=True,
             is_base=not build.settings.is_classic,
             # Without a cache a step will run on it, and unpacking during the download is faster.
-            stays_packed=bool(build.imports.results),
+            stays_packed=any(other.imports.results for other in build.command.builds),
         )
         try:
             if build.settings.is_classic:

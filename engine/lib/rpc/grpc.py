@@ -107,6 +107,7 @@ class Call:
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
+        self.connection = stream.connection
         self.metadata: dict[str, str] = {}
         for name, value in stream.headers:
             self.metadata.setdefault(name, value)

@@ -89,7 +89,7 @@ class Stream:
     """One request and its response, with the `headers` and `trailers` that the other side has sent."""
 
     def __init__(self, connection: Connection, stream_id: int) -> None:
-        self._connection = connection
+        self.connection = connection
         self.id = stream_id
         self.headers: Headers = ()
         self.trailers: Headers = ()
@@ -117,10 +117,10 @@ class Stream:
             await self._wait()
         data = self._chunks.popleft() if len(self._chunks) == 1 else b"".join(self._chunks)
         self._chunks.clear()
-        self._connection.count_read(self)
+        self.connection.count_read(self)
         self._consumed += len(data)
         if self._consumed > STREAM_WINDOW_BYTES // 4 and not self.ended:
-            self._connection.extend_window(self._consumed, self.id)
+            self.connection.extend_window(self._consumed, self.id)
             self._consumed = 0
         return data
 
@@ -130,28 +130,28 @@ class Stream:
         Returns:
             False if all streams of the connection together keep too many.
         """
-        return self._connection.count_held(self, size)
+        return self.connection.count_held(self, size)
 
     def send_headers(self, headers: Headers, *, end: bool = False) -> None:
         """Queue headers or trailers. Raises StreamClosedError."""
-        self._connection.queue_frames(lambda frames: frames.send_headers(self.id, headers, end_stream=end))
+        self.connection.queue_frames(lambda frames: frames.send_headers(self.id, headers, end_stream=end))
 
     async def send(self, data: bytes, *, end: bool = False) -> None:
         """Send data, and wait until the other side can receive more. Raises StreamClosedError."""
         view = memoryview(data)
         while True:
-            sendable = self._connection.sendable_bytes(self.id)
+            sendable = self.connection.sendable_bytes(self.id)
             if view and sendable <= 0:
-                with self._connection.queued_for_window(self):
+                with self.connection.queued_for_window(self):
                     await self._wait()
                 continue
             chunk = bytes(view[:sendable])
             view = view[sendable:]
             is_last = end and not view
-            self._connection.queue_frames(partial(self._send_frame, chunk, is_last))
+            self.connection.queue_frames(partial(self._send_frame, chunk, is_last))
             if not view:
                 break
-        await self._connection.drained()
+        await self.connection.drained()
 
     def _send_frame(self, chunk: bytes, is_last: bool, frames: h2.connection.H2Connection) -> None:
         frames.send_data(self.id, chunk, end_stream=is_last)
@@ -159,13 +159,13 @@ class Stream:
     def reset(self, code: int = int(h2.errors.ErrorCodes.CANCEL)) -> None:
         """End the stream early. Does nothing if it has ended."""
         with suppress(StreamClosedError):
-            self._connection.queue_frames(lambda frames: frames.reset_stream(self.id, code))
-        self._connection.forget(self.id)
+            self.connection.queue_frames(lambda frames: frames.reset_stream(self.id, code))
+        self.connection.forget(self.id)
 
     async def _wait(self) -> None:
         if self.reset_code is not None:
             raise StreamClosedError(f"stream reset, code {self.reset_code}", self.reset_code)
-        if self._connection.closed:
+        if self.connection.closed:
             raise StreamClosedError("the connection is closed")
         await self._changed.next.wait()
 

@@ -1,12 +1,15 @@
-"""Targets of a bake file that build on each other with `target:`."""
+"""What the targets of a bake share, with and without `target:`, and what two bakes do not."""
 
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import threading
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -18,6 +21,7 @@ from tests.support.builds.results import steps_that_ran
 from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
+from tests.support.processes import everybody
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -123,6 +127,63 @@ COPY --from=begin /begun /
     install_buildx(engine)
     bake(engine, tmp_path, *targets)
     assert engine.out("run", "--rm", "release", "cat", "/seen") == "sesame"
+
+
+def test_targets_with_separate_contexts_share_a_secret_and_a_download(engine: Engine, tmp_path: Path, url: str) -> None:
+    """The target with the secret begins last, because it has a long Dockerfile. The common steps wait for it."""
+    meeting = "RUN --mount=type=cache,target=/separate"
+    common = f"""FROM busybox AS common
+{meeting} until [ -e /separate/begun ]; do sleep 0.05; done
+RUN --mount=type=secret,id=token cat /run/secrets/token > /seen || true
+ADD {url} /
+"""
+    release = (
+        f"FROM busybox AS begin\n{meeting} touch /separate/begun /begun\nFROM common\nCOPY --from=begin /begun /\n"
+    )
+    targets = {name: {"context": name, "tags": [name]} for name in ("lint", "test", "docs", "release")}
+    files = {f"{name}/Dockerfile": common for name in targets}
+    files["release/Dockerfile"] += release + "LABEL a=b\n" * 1000
+    targets["release"]["secret"] = ["id=token,src=token"]
+    write(tmp_path, {**files, "token": "sesame", "bake.json": json.dumps({"target": targets})})
+    install_buildx(engine)
+    bake(engine, tmp_path, *targets)
+    seen = engine.out("run", "--rm", "release", "cat", "/seen", "/download")
+    assert seen.startswith("sesame")
+    assert engine.out("run", "--rm", "lint", "cat", "/seen", "/download") == seen
+
+
+def test_two_commands_with_one_trace_id_share_no_secret_and_no_download(
+    engine: Engine, tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both have the same graph. Its first step runs until the test has seen it once for each command."""
+    monkeypatch.setenv("TRACEPARENT", f"00-{'1' * 32}-{'2' * 16}-01")
+    seconds = f"{engine.process.pid}001"
+    dockerfile = f"""FROM busybox
+RUN --mount=type=secret,id=token cp /run/secrets/token /seen; sleep {seconds} || true
+ADD {url} /
+"""
+    names = ("one", "two")
+    write(tmp_path, {"Dockerfile": dockerfile, **{name: f"{name}\n" for name in names}})
+    install_buildx(engine)
+
+    def build(name: str) -> None:
+        secret = f"--secret=id=token,src={tmp_path / name}"
+        engine.cli("buildx", "build", "--no-cache", secret, "-t", name, str(tmp_path))
+
+    def sleepers() -> list[int]:
+        return [pid for pid, command in everybody("cmdline") if command == f"sleep\0{seconds}\0".encode()]
+
+    with ThreadPoolExecutor() as pool:
+        builds = pool.map(build, names)
+        try:
+            engine.wait_for(lambda: len(sleepers()) == len(names))
+        finally:
+            for pid in sleepers():
+                os.kill(pid, signal.SIGKILL)
+        list(builds)
+    one, two = (engine.out("run", "--rm", name, "cat", "/seen", "/download").splitlines() for name in names)
+    assert (one[0], two[0]) == names
+    assert one[-1] != two[-1]
 
 
 def test_a_step_that_one_target_has_run_is_not_shown_as_cached_for_another(engine: Engine, tmp_path: Path) -> None:

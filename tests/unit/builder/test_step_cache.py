@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.builder.build import BuildFailed, BuildFinished, BuildStepDone, Step
-from engine.builder.build import Build, Settings
+from engine.builder.build import Build, ClientCommand, Settings
 from engine.builder.cache.import_export import CacheTransfers
 from engine.builder.cache.step_cache import StepCache
 from engine.builder.documents.cache_format import RESULTS_MAX, CachedOutput, CachedStep, bounded, distinct
@@ -178,7 +178,7 @@ async def test_no_cache_takes_what_another_refresh_has_made_since_the_build_bega
 ) -> None:
     runner = Runner()
     build = Build("build", Mock(), Settings(), Mock(), runner.progress)
-    build.sharing.started_at = 10
+    build.command = ClientCommand(started_at=10)
     runner.keep(result(made_at), ignores_cache=is_refresh)
     with_mount = replace(VERTEX, operation=Exec(mounts=(Mount(dest="/m", type=mount_type),)))
     uncached = SolvedStep(step=replace(STEP, ignores_cache=True), readings={})
