@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
 import io
 import os
+import random
 import tarfile
 from pathlib import Path
 
@@ -33,6 +35,31 @@ IGNORE_PATTERNS = (
 )
 
 
+def _damaged_archives() -> dict[str, bytes]:
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as archive:
+        for name in ("first", "second"):
+            member = tarfile.TarInfo(name)
+            member.size, member.mtime = 4096, OLD_TIME_S
+            archive.addfile(member, io.BytesIO(random.Random(0).randbytes(member.size)))
+    whole = out.getvalue()
+    second = tarfile.BLOCKSIZE + member.size
+    packed = gzip.compress(whole, mtime=0)
+    return {
+        "cut-in-header.tar": whole[:100],
+        "cut-in-file.tar": whole[:2000],
+        "cut-between-files.tar": whole[:second],
+        "wrong-header.tar": whole[:second] + b"X" + whole[second + 1 :],
+        "cut-at-start.tgz": packed[:20],
+        "cut-in-file.tgz": packed[:2000],
+        "no-archive.tgz": gzip.compress(b"text", mtime=0),
+    }
+
+
+DAMAGED_ARCHIVES = _damaged_archives()
+"""The files of the context's folder `damaged`."""
+
+
 def write_context(folder: Path) -> None:
     """Fill a folder with files of all kinds, which have the time OLD_TIME_S."""
     (folder / "d/e").mkdir(parents=True)
@@ -47,6 +74,9 @@ def write_context(folder: Path) -> None:
     os.link(folder / "d/a.txt", folder / "d/hard")
     os.setxattr(folder / "run.sh", "user.note", b"kept")
     _write_archive(folder / "files.tgz")
+    (folder / "damaged").mkdir()
+    for name, content in DAMAGED_ARCHIVES.items():
+        (folder / "damaged" / name).write_bytes(content)
     for path in folder.rglob("*"):
         os.utime(path, (OLD_TIME_S, OLD_TIME_S), follow_symlinks=False)
 
@@ -134,12 +164,30 @@ _selections = _one("--link", "--link --chown=5:6", "--parents", "--exclude=*.txt
 _single_sources = _one("a.txt", "run.sh", "link", "d", "empty")
 _unpacking = _one("", "--link", "--unpack=false", "--chown=5:6", "--chmod=700", "--chmod=600")
 _other_forms = _one("<<EOF /note\nvalue $A\nEOF", "<<-'EOF' /out/\n\tvalue $A\nEOF", '["with space", "/x y/"]')
+_EXISTING = "RUN mkdir -p /out/d/e && touch /out/d/a.txt && chown -R 3:4 /out && chmod -R 1711 /out\n"
+COPIES_INTO_EXISTING = tuple(
+    _EXISTING + copy
+    for copy in (
+        "COPY d /out/d", "COPY . /out/", "COPY --chown=5:6 --chmod=750 d/ /out/d/", "COPY --parents d/e/a.txt /out/",
+        "COPY --parents --chown=5:6 d/*.txt /out/", "COPY --chown=5:6 a.txt /out/d/new/", "ADD files.tgz /out/d",
+    )
+)  # fmt: skip
+"""Each is two instructions. The folders have another owner and mode than those that are copied."""
+DOUBTFUL_COPIES = (
+    *(f"COPY {source} /out/" for source in ("missing/*", "d/missing/*.txt", "missing*/a.txt", "d/dangling/*")),
+    "COPY a.txt missing/* /out/",
+    "COPY --parents missing/* /out/",
+    "COPY --from=busybox /missing/* /out/",
+    *(f"ADD damaged/{name} /out/" for name in DAMAGED_ARCHIVES),
+)
+"""Wildcards in missing folders, and damaged archives. Many of them fail the build."""
 _copies = st.one_of(
     _line(_one("COPY", "COPY", "ADD"), _owners, _modes, _sources, _folders),
     _line("COPY", _selections, _modes, _sources, _folders),
     _line(_one("COPY", "ADD"), _owners, _single_sources, _one("/named", "/new/name", ".", "/tmp")),
     _line("ADD", _unpacking, "files.tgz", _folders | _one("/unpacked")),
     _line("COPY", _owners, _modes, _other_forms),
+    _one(*COPIES_INTO_EXISTING * 4, *DOUBTFUL_COPIES),
 )
 _scripts = _one(
     "env | grep -v ^HOSTNAME | sort > env", "(id; pwd; umask) > /tmp/identity", "echo $A > /tmp/a", "true",

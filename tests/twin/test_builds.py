@@ -236,6 +236,14 @@ def test_no_artefact_of_the_builder_is_in_the_image(machine: BuildMachine, base:
 
 
 @trial
+@pytest.mark.parametrize("copy", [*dockerfiles.COPIES_INTO_EXISTING, *dockerfiles.DOUBTFUL_COPIES])
+def test_an_unusual_copy_gives_the_same_files_or_fails_on_both(machine: BuildMachine, copy: str) -> None:
+    if machine.twins.peer_version < CURRENT_VERSION:
+        pytest.skip("these Dockerfiles need a current dockerd on PATH")
+    machine.write_dockerfile([], "first", [copy])
+
+
+@trial
 def test_random_builds(builders: Twins) -> None:
     if builders.peer_version < CURRENT_VERSION:
         pytest.skip("these Dockerfiles need a current dockerd on PATH")

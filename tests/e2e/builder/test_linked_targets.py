@@ -6,11 +6,8 @@ import json
 import os
 import signal
 import subprocess
-import threading
-import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -20,26 +17,16 @@ from tests.support.builds.classic import write
 from tests.support.builds.results import steps_that_ran
 from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
-from tests.support.network.neighbour_host import standing_in
 from tests.support.processes import everybody
+from tests.support.servers.downloads import changing_download
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 
 @pytest.fixture
 def url(engine: Engine) -> Iterator[str]:
-    """A file that has the request's authorization, and a line that is new in each response."""
-
-    class Echo(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}\n{uuid.uuid4()}".encode())
-
-    with standing_in(engine.name):
-        server = ThreadingHTTPServer(("127.0.0.1", 0), Echo)
-    with server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}/download"
-        server.shutdown()
+    with changing_download(engine) as url:
+        yield url
 
 
 def test_a_base_has_its_secrets_in_the_targets_that_build_on_it(engine: Engine, tmp_path: Path, url: str) -> None:

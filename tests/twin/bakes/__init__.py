@@ -1,0 +1,1 @@
+"""Generated bakes beside dockerd."""
