@@ -83,15 +83,7 @@ def create_backends(
         volumes=volumes,
         snapshots=snapshots,
         undo=reactors.undo_operations,
-        successors=SuccessorRemover(
-            store,
-            reactors.container_operations,
-            networks,
-            volumes,
-            retention,
-            sizes,
-            reactors.images.registrar.names_lock,
-        ),
+        successors=_successor_remover(store, reactors, networks, volumes),
         deployments=reactors.deployments,
         upgrades=UpgradeOperations(store, reactors.deployments, snapshots, can_pause=settings.config.can_pause),
         supervisor=SupervisorOperations(store, reactors.deployments, drivers.runtime.is_outdated),
@@ -107,6 +99,14 @@ def create_backends(
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _successor_remover(
+    store: StateStore, reactors: Reactors, networks: NetworkOperations, volumes: VolumeOperations
+) -> SuccessorRemover:
+    names_lock = reactors.images.registrar.names_lock
+    containers = reactors.container_operations
+    return SuccessorRemover(store, containers, networks, volumes, reactors.retention, reactors.sizes, names_lock)
 
 
 def _start_sampler(store: StateStore, drivers: Drivers, nursery: trio.Nursery) -> StatsSampler:

@@ -117,7 +117,6 @@ class ImagePuller:
         holds: Holds,
         enforcer: PolicyEnforcer,
         attestations: AttestationPuller | None,
-        host: Platform,
     ) -> None:
         self._store = store
         self._registry = drivers.registry
@@ -130,7 +129,7 @@ class ImagePuller:
         self._holds = holds
         self._enforcer = enforcer
         self._attestations = attestations
-        self._host = host
+        self._host = registrar.host
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
         """Pull an image, or with `all_tags` every tag of the repository, and return the id of the last one.

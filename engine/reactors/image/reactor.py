@@ -99,7 +99,6 @@ class ImageReactor:
             self.holds,
             self.enforcer,
             None if config.classic_store else attestations,
-            host_platform,
         )
         self.recorded_layers = RecordedLayers(store.views.images, layers)
         self.compression = Compression(store, blobs, layers, drivers.archives)

@@ -24,6 +24,7 @@ class ImageRegistrar:
     """Adds images to the log, and sets names.
 
     Attributes:
+        host: The platform that names prefer.
         names_lock: Held from the plan to the commit of every change of a name, and every deletion of an image.
     """
 
@@ -31,7 +32,7 @@ class ImageRegistrar:
         self._store = store
         self._images = store.views.images
         self._placements = placements
-        self._host = host
+        self.host = host
         self.names_lock = trio.Lock()
 
     async def add(
@@ -95,10 +96,10 @@ class ImageRegistrar:
                 await self._set(free, self._images.resolve(image_id).target, cause)
 
     def _naming(self, images: Sequence[AddImage], names: Sequence[Reference], digest: Digest) -> Iterator[Command]:
-        best = min(images, key=lambda image: rank(image.platform, self._host))
+        best = min(images, key=lambda image: rank(image.platform, self.host))
         target = Target(digest=digest, image_id=best.image_id)
         earlier = self._images.default_of(target)
-        if earlier is not None and rank(earlier.platform, self._host) < rank(best.platform, self._host):
+        if earlier is not None and rank(earlier.platform, self.host) < rank(best.platform, self.host):
             target = earlier.current_target
         yield from change_names(self._images, dict.fromkeys(map(str, names), target), self._store.clock.now_ns())
         for image in () if names else images:

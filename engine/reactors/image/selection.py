@@ -26,7 +26,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         target: What the digest refers to that the content gets in a registry.
-        images: The one that the name means without a platform comes first.
+        images: The image that the name means without a platform comes first.
         index: None if a single image is sent.
         attachments: The attestations and artifacts of that index.
         instead_of: An index that would be sent if it were complete.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.daemon.test_upgrade import ROOT_WITH_NAMES_IN_IMAGES, tags, unpack
+from tests.e2e.daemon.roots.stored import ROOT_WITH_NAMES_IN_IMAGES, tags, unpack
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.images import image_of, layer_of

@@ -8,27 +8,17 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.daemon.roots.stored import ROOT_WITH_NAMES_IN_IMAGES, tags, unpack
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Engine
 
 pytestmark = [pytest.mark.root, pytest.mark.real_processes]
 ROOTS = sorted((Path(__file__).parent / "roots").glob("*.tar.xz"))
-ROOT_WITH_NAMES_IN_IMAGES = Path(__file__).parent / "roots/0.5.0.tar.xz"
-"""The last release that recorded the names of an image in its stream."""
-
-
-def unpack(root: Path, engine: Engine) -> None:
-    subprocess.run(["tar", "--numeric-owner", "-xJf", root, "-C", engine.data_root], check=True)
-
-
-def tags(engine: Engine) -> list[str]:
-    return sorted(engine.out("images", "--format", "{{.Repository}}:{{.Tag}}").splitlines())
 
 
 @pytest.fixture(scope="module", params=ROOTS, ids=lambda root: root.name.removesuffix(".tar.xz"))

@@ -9,7 +9,6 @@ import json
 import tarfile
 import urllib.parse
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -26,39 +25,11 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
+from tests.support.parts.indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
 from tests.support.parts.transfers import BASE, REPOSITORY, TOP, pull, push
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 
 pytestmark = pytest.mark.root
-
-
-def on(architecture: str, *layers: bytes) -> TestImage:
-    """Return an image for another architecture."""
-    image = image_of(*layers, oci=True)
-    image.config = json.dumps(json.loads(image.config) | {"architecture": architecture}).encode()
-    image.blobs = {}
-    return image.build()
-
-
-NATIVE, FOREIGN = image_of(BASE, TOP, oci=True), on(OTHER_ARCHITECTURE, TOP)
-FOREIGN_QUERY = urllib.parse.quote(json.dumps({"os": "linux", "architecture": OTHER_ARCHITECTURE}))
-NAME = "docker.io/library/multi"
-
-
-def multi(registry: MemoryRegistry, tag: str = "latest", **more: TestImage) -> str:
-    images = {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN}
-    return registry.push_index(NAME, tag, {**images, **{f"linux/{name}": image for name, image in more.items()}})
-
-
-async def listed(engine: TestEngine, query: str = "") -> list[Any]:
-    _, listed = await engine.ask("GET", f"/images/json?{query}")
-    return list(listed)
-
-
-async def both(engine: TestEngine) -> None:
-    for query in ({}, {"platform": OTHER_PLATFORM}):
-        lines = await engine.lines("POST", pull("multi", **query))
-        assert "Downloaded newer image" in lines[-1]["status"]
 
 
 async def test_a_tag_stays_with_the_native_platform(tmp_path: Path) -> None:

@@ -15,9 +15,9 @@ from engine.config.daemon import DaemonConfig
 from engine.reactors.image import attestations
 from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, TestImage, digest, image_of, layer_of
 from tests.support.parts.image_api import container
+from tests.support.parts.indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
 from tests.support.parts.transfers import REPOSITORY, TOP, pull, push
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
-from tests.unit.reactors.image.test_indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
 
 pytestmark = pytest.mark.root
 

@@ -1,0 +1,1 @@
+"""Rules about which parts of the engine may do what."""

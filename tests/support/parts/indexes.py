@@ -1,0 +1,40 @@
+"""The index `multi`, which has an image for the host and one for another platform."""
+
+from __future__ import annotations
+
+import json
+import urllib.parse
+from typing import Any
+
+from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, TestImage, image_of
+from tests.support.parts.transfers import BASE, TOP, pull
+from tests.support.served_engine import MemoryRegistry, TestEngine
+
+
+def on(architecture: str, *layers: bytes) -> TestImage:
+    """Return an image for another architecture."""
+    image = image_of(*layers, oci=True)
+    image.config = json.dumps(json.loads(image.config) | {"architecture": architecture}).encode()
+    image.blobs = {}
+    return image.build()
+
+
+NATIVE, FOREIGN = image_of(BASE, TOP, oci=True), on(OTHER_ARCHITECTURE, TOP)
+FOREIGN_QUERY = urllib.parse.quote(json.dumps({"os": "linux", "architecture": OTHER_ARCHITECTURE}))
+NAME = "docker.io/library/multi"
+
+
+def multi(registry: MemoryRegistry, tag: str = "latest", **more: TestImage) -> str:
+    images = {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN}
+    return registry.push_index(NAME, tag, {**images, **{f"linux/{name}": image for name, image in more.items()}})
+
+
+async def listed(engine: TestEngine, query: str = "") -> list[Any]:
+    _, listed = await engine.ask("GET", f"/images/json?{query}")
+    return list(listed)
+
+
+async def both(engine: TestEngine) -> None:
+    for query in ({}, {"platform": OTHER_PLATFORM}):
+        lines = await engine.lines("POST", pull("multi", **query))
+        assert "Downloaded newer image" in lines[-1]["status"]
