@@ -44,11 +44,7 @@ class ImagePrune:
         """Yield each removal, after it has been applied to the copy."""
         for listed in children_first(self._images):
             state = self._images.get(listed.image_id)
-            if state is None or not matches(state):
-                continue
-            if superseded := self._plans.of_superseded(state):
-                yield from self._remove(superseded, prune=True)
-            if not is_prunable_image(state, self._images, only_dangling=only_dangling):
+            if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
                 continue
             if removal := self._plans.of_unused(state):
                 yield from self._remove(removal, prune=True)

@@ -369,19 +369,6 @@ class Images(_Part[ImageState]):
         names = (parse(name) for name in self._names if name.startswith(prefixes))
         return [name for name in names if name.repository == repository]
 
-    def superseded_digests(self, names: Names) -> list[str]:
-        """Return those of an image's repository digests whose repository has tags of it that refer to something else.
-
-        An image gets such digests when it is built or published again with a new index, as with new provenance.
-        """
-        current: dict[str, set[Digest]] = {}
-        for tag in names.tags:
-            target = self._names[tag]
-            digests = (target.digest, *(choice.digest for choice in self.choices(target)))
-            current.setdefault(parse(tag).repository, set()).update(digests)
-        in_repository = {name: current.get(name.partition("@")[0]) for name in names.digests}
-        return [name for name, digests in in_repository.items() if digests and self._names[name].digest not in digests]
-
     def unreachable_documents(self, other_targets: Iterable[Target]) -> list[Digest]:
         """Return the indexes and manifests to which neither a name, nor an id, nor one of these targets leads."""
         roots = {*(self._names[name].digest for name in self._names), *(target.digest for target in other_targets)}

@@ -105,17 +105,16 @@ class ImageRemovals:
             reclaimed_bytes = 0
             async for listed in Yielding(children_first(images)):
                 state = images.get(listed.image_id)  # The list is as old as the prune.
-                if state is None or not matches(state):
+                if not (state and is_prunable_image(state, images, only_dangling=only_dangling) and matches(state)):
                     continue
                 platforms = self._plans.platforms_of(images.names_of(state.image_id).all)
                 sizes = {str(layer.chain_id): layer.size for image in (state, *platforms) for layer in image.layers}
-                records: list[Record] = []
-                with suppress(Rejected):  # Another request has removed or used it meanwhile.
-                    superseded = partial(self._plans.of_superseded, state)
-                    records += await self._perform(superseded, prune=True, cause=cause, needs_space=True)
-                    if is_prunable_image(images.find(state.image_id), images, only_dangling=only_dangling):
-                        unused = await self._remove_unused(state, cause)
-                        records += unused if only_dangling or unused else await self._remove_unused_tags(state, cause)
+                try:
+                    records = await self._remove_unused(state, cause)
+                    if not only_dangling and not records:
+                        records = await self._remove_unused_tags(state, cause)
+                except Rejected:
+                    continue  # another request removed or used it meanwhile
                 all_records += records
                 reclaimed_bytes += sum(sizes.get(record.get("Deleted", ""), 0) for record in records)
             await self._forget_unreachable_documents(cause)

@@ -210,14 +210,6 @@ class RemovalPlans:
         is_unused = all(self._claims.allow(Deleter.PRUNE, (ObjectKind.IMAGE, image.image_id)) for image in platforms)
         return self.of_all_names(state) if is_unused else None
 
-    def of_superseded(self, state: ImageState) -> Removal | None:
-        """Plan the prune of the digests that newer ones have replaced, unless a container names its image by one."""
-        digests = self._images.superseded_digests(self._images.names_of(state.image_id))
-        users = (user for image in self.platforms_of(digests) for user in self._claims.users_of_image(image.image_id))
-        in_use = {user.config.image.partition("@")[2] for user in users}
-        unused = tuple(name for name in digests if name.partition("@")[2] not in in_use)
-        return Removal(image=state, names=unused, delete=False) if unused else None
-
     def unused_tags(self, state: ImageState) -> list[str]:
         """Return the tags of an image that none of its containers refers to; none if the image has no container.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from unittest.mock import patch
-from urllib.parse import quote
 
 import pytest
 
@@ -175,7 +174,9 @@ async def test_the_digest_of_an_index_stands_for_names_that_mean_different_platf
         assert await is_empty(engine)
 
 
-async def test_the_newest_digest_of_an_image_comes_first_and_a_prune_takes_the_earlier_ones(tmp_path: Path) -> None:
+async def test_the_newest_digest_of_an_image_comes_first_and_a_prune_frees_the_indexes_without_a_name(
+    tmp_path: Path,
+) -> None:
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         for version in range(4):
@@ -184,9 +185,12 @@ async def test_the_newest_digest_of_an_image_comes_first_and_a_prune_takes_the_e
             for platform in (PLATFORM, OTHER_PLATFORM):
                 await engine.lines("POST", pull("multi", platform=platform))
             assert (await engine.ask("GET", "/images/multi/json"))[1]["RepoDigests"][0] == f"multi@{index}"
-        _, forecast = await engine.ask("POST", "/images/prune?filters=" + quote('{"dry-run": ["true"]}'))
-        assert (await engine.ask("POST", "/images/prune"))[1] == forecast
-        assert (await engine.ask("GET", "/images/multi/json"))[1]["RepoDigests"] == [f"multi@{index}"]
+        await engine.ask("POST", "/images/prune")
+        _, *earlier = (await engine.ask("GET", "/images/multi/json"))[1]["RepoDigests"]
+        assert len(earlier) == 3, "a user may have pulled them by their digests"
+        for name in earlier:
+            await engine.ask("DELETE", f"/images/{name}")
+        await engine.ask("POST", "/images/prune")
         needed = {index, *(digest(image.manifest) for image in (NATIVE, foreign)), *NATIVE.blobs, *foreign.blobs}
         assert set((await engine.storage.layers.inventory()).blobs) == needed
 
