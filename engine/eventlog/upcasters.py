@@ -12,8 +12,9 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.image import image
-from engine.aggregates.image.legacy import ImageIndexed
+from engine.aggregates.image.legacy import ImageIndexed, LegacyRecords
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.target import image_alone
 
 Upcaster = Callable[[dict[str, Any]], dict[str, Any]]
@@ -38,16 +39,19 @@ def _object_kept_1(event: dict[str, Any]) -> dict[str, Any]:
     old = removed.get("image")
     if old is None:
         return event
-    state = image.evolve(image.initial(removed["key"]), msgspec.convert(old["added"], image.ImageAdded))
+    image_id, added = removed["key"], old["added"]
+    config = msgspec.convert(added["config"], Descriptor)
+    manifest = msgspec.convert(added["manifest"], Descriptor) if added.get("manifest") else None
+    layers = [msgspec.convert(layer["blob"], Descriptor) for layer in added["layers"]]
+    legacy = LegacyRecords.first(manifest, config, layers)
     for indexed in msgspec.convert(old.get("indexes", ()), list[ImageIndexed]):
-        state = image.evolve(state, indexed)
-    legacy = state.legacy
+        legacy = legacy.with_index(indexed, config, len(layers), msgspec.convert(added["platform"], Platform))
 
     def target_of(name: str, digest: str) -> object:
-        return legacy.with_name(state.image_id, name, digest).names[name]
+        return legacy.with_name(image_id, name, digest).names[name]
 
     fields = {
-        "target": legacy.names.get(state.image_id, image_alone(state.image_id)),
+        "target": legacy.names.get(image_id, image_alone(image_id)),
         "tags": {name: target_of(name, index) for name, index in old.get("tags", {}).items()},
         "digests": {name: target_of(name, name.partition("@")[2]) for name in old.get("digests", ())},
         "documents": legacy.all_documents(),

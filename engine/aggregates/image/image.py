@@ -22,7 +22,6 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.aggregates.values.image.signature import Signature
-from engine.aggregates.values.image.target import StoredManifest
 from engine.lib.errors import Reason, Rejected
 
 BUILDS_KEPT = 16
@@ -429,7 +428,7 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
                 labels=event.labels,
                 parent=event.parent,
                 origin=event.origin,
-                legacy=_first_records(event),
+                legacy=LegacyRecords.first(event.manifest, event.config, (layer.blob for layer in event.layers)),
             )
         case ImageBuilt():
             first, *later = (*state.builds, (event.build, event.at))
@@ -471,14 +470,6 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
 
 def _with_signature(signatures: Sequence[Signature], new: Signature) -> tuple[Signature, ...]:
     return (*(old for old in signatures if (old.repository, old.signer) != (new.repository, new.signer)), new)
-
-
-def _first_records(event: ImageAdded) -> LegacyRecords:
-    if event.manifest is None:
-        return LegacyRecords()
-    blobs = tuple(layer.blob for layer in event.layers)
-    manifest = StoredManifest(descriptor=event.manifest, config=event.config, layers=blobs)
-    return LegacyRecords().with_first_manifest(manifest)
 
 
 ImageCommands = (

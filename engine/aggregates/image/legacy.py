@@ -6,7 +6,7 @@ name stays here until it is next changed, and a document until its image is dele
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import ClassVar
 
 import msgspec
@@ -54,13 +54,15 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     documents: Mapping[Digest, Documents] = {}
     blobs: frozenset[Digest] = frozenset()
 
-    def with_first_manifest(self, manifest: StoredManifest) -> LegacyRecords:
-        """Add the manifest with which the image came first, to which its id refers."""
-        image_id = ImageID(manifest.config.digest)
-        digest = manifest.descriptor.digest
-        return replace(self, documents={digest: Documents(manifests=(manifest,))}, blobs=frozenset({digest})).with_name(
-            image_id, image_id, digest
-        )
+    @classmethod
+    def first(cls, manifest: Descriptor | None, config: Descriptor, layers: Iterable[Descriptor]) -> LegacyRecords:
+        """Return the records of an image that came with this manifest, to which its id refers; none without one."""
+        if manifest is None:
+            return cls()
+        image_id = ImageID(config.digest)
+        documents = Documents(manifests=(StoredManifest(descriptor=manifest, config=config, layers=tuple(layers)),))
+        records = cls(documents={manifest.digest: documents}, blobs=frozenset({manifest.digest}))
+        return records.with_name(image_id, image_id, manifest.digest)
 
     def with_name(self, image_id: ImageID, name: str, digest: str) -> LegacyRecords:
         """Add a name that refers to the document with this digest, or else to the same as the image's id.
