@@ -29,6 +29,13 @@ class Nodes(Generic[V]):
         self._values: dict[str, V] = {}
         self._parents: dict[str, dict[str, None]] = {}
 
+    def copy(self) -> Nodes[V]:
+        other = Nodes(self._children, self._merge)
+        other._by_origin = {key: dict(values) for key, values in self._by_origin.items()}
+        other._values = dict(self._values)
+        other._parents = {digest: dict(keys) for digest, keys in self._parents.items()}
+        return other
+
     def put(self, key: str, origin: str, value: V | None) -> None:
         """Set the value that one stream has for a key, or with None remove it."""
         if (before := self._values.pop(key, None)) is not None:

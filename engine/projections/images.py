@@ -136,8 +136,13 @@ class Images(_Part[ImageState]):
         """Return a projection with the same images, which can be changed without changing this one."""
         other = Images(self.host)
         for kind, part in self.parts.items():
-            for key in part.keys():  # noqa: SIM118 - iterating over a projection yields its states
-                other.parts[kind].settle(f"{kind}:{key}", part.get(key))
+            other.parts[kind]._states = dict(part._states)
+        other._names = self._names.copy()
+        other._indexes = self._indexes.copy()
+        other._manifests = self._manifests.copy()
+        other.layers = self.layers.copy()
+        other.blobs = self.blobs.copy()
+        other.parents = self.parents.copy()
         return other
 
     def rehearse(self, commands: Iterable[Command]) -> None:
@@ -231,10 +236,16 @@ class Images(_Part[ImageState]):
         """Return the way to an image from the first text that leads to it, or else from its id. Names can move."""
         for text in filter(None, texts):
             with suppress(Rejected):
-                for choice in self.choices(self.resolve(text).target):
-                    if choice.image.image_id == image.image_id:
-                        return choice
+                if resolved := self.way_to(image.image_id, text):
+                    return resolved
         return self._by_id(image)
+
+    def way_to(self, image_id: str, text: str) -> Resolved | None:
+        """Return the way from a text to an image of any platform; None if the text does not lead to it."""
+        default = self._look_up(text)
+        if default is None or default.image.image_id == image_id:
+            return default and replace(default, name="")
+        return next((choice for choice in self.choices(default.target) if choice.image.image_id == image_id), None)
 
     def find(self, text: str) -> ImageState:
         """Return the image that `resolve` chooses."""

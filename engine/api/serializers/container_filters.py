@@ -173,6 +173,6 @@ def _port_range(key: str, value: str) -> tuple[str, int, int]:
 
 def image_name(state: ContainerState, images: Images) -> str:
     """Return the IMAGE column: the name from which the container was created, or the id if that name has moved."""
-    if any(image.image_id == state.image_id for image in images.images_of_name(state.config.image)):
+    if images.way_to(state.image_id, state.config.image):
         return state.config.image
     return state.image_id
