@@ -90,7 +90,7 @@ def test_old_names_of_images_can_be_moved_removed_and_restored(engine: Engine) -
     engine.cli("tag", hello, "hello:1")
     engine.cli("tag", "greeter", "copy")
     assert "copy:latest" in engine.replay("why", "copy").stdout
-    assert "image hello:1 exists" in engine.replay("why", "hello:1").stdout
+    assert "Image hello:1 exists" in engine.replay("why", "hello:1").stdout
 
 
 @pytest.mark.slow
