@@ -372,7 +372,7 @@ def _mismatch(request: PullRequest, own: Platform, stated: Platform | None) -> s
 def _check_size(descriptor: Descriptor, size: int) -> None:
     """Raise Rejected unless a descriptor states its blob's size. A manifest with a false one could not be pushed."""
     if descriptor.size != size:
-        message = f"invalid manifest: {descriptor.digest} has {size} bytes, not {descriptor.size}"
+        message = f"invalid manifest: the size of {descriptor.digest} is {size} bytes, not {descriptor.size}"
         raise Rejected(Reason.INVALID, message)
 
 
