@@ -20,7 +20,11 @@ def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool)
 
 
 def children_first(images: Images) -> list[ImageState]:
-    """Return all images in the order of a prune. A parent cannot be deleted while it has a child."""
+    """Return all images in the order of a prune.
+
+    A parent cannot be deleted while it has a child, nor can the other platforms of its names. So the images without a
+    parent come last.
+    """
     order: list[ImageState] = []
     children = Counter(image.parent for image in images)
     for leaf in [image for image in images if not children[image.image_id]]:
@@ -29,7 +33,7 @@ def children_first(images: Images) -> list[ImageState]:
             order.append(state)
             children[state.parent] -= 1
             state = images.get(state.parent)
-    return order
+    return sorted(order, key=lambda image: not image.parent)
 
 
 class ImagePrune:

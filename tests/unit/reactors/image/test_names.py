@@ -8,6 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
+from engine.aggregates.image.image import RecordParent
+from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.descriptor import OCI_INDEX
 from engine.api.serializers.container_filters import image_name
 from engine.config.daemon import DaemonConfig
@@ -16,7 +18,7 @@ from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, T
 from tests.support.parts.image_api import container
 from tests.support.parts.indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
 from tests.support.parts.transfers import REPOSITORY, TOP, pull, push
-from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
+from tests.support.served_engine import CAUSE, MemoryRegistry, TestEngine, running_engine
 
 pytestmark = pytest.mark.root
 
@@ -193,6 +195,21 @@ async def test_the_newest_digest_of_an_image_comes_first_and_a_prune_frees_the_i
         await engine.ask("POST", "/images/prune")
         needed = {index, *(digest(image.manifest) for image in (NATIVE, foreign)), *NATIVE.blobs, *foreign.blobs}
         assert set((await engine.storage.layers.inventory()).blobs) == needed
+
+
+async def test_one_prune_removes_a_name_with_the_child_of_its_other_platform(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    child = on(OTHER_ARCHITECTURE, layer_of({"child": b""}))
+    registry.push_index(NAME, "child", {OTHER_PLATFORM: child})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for platform in (PLATFORM, OTHER_PLATFORM):
+            await engine.lines("POST", pull("multi", platform=platform))
+        await engine.lines("POST", pull("multi", tag="child", platform=OTHER_PLATFORM))
+        parent = RecordParent(image_id=ImageID(child.image_id), parent=ImageID(FOREIGN.image_id))
+        await engine.store.log.execute(parent, cause=CAUSE)
+        await engine.ask("POST", '/images/prune?filters={"dangling":["false"]}')
+        assert (await engine.ask("GET", "/images/json?all=1"))[1] == []
 
 
 async def test_a_container_of_another_platform_uses_the_name(tmp_path: Path) -> None:
