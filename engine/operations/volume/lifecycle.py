@@ -190,17 +190,24 @@ class VolumeOperations:
     async def _remove(self, state: VolumeState, cause: Cause, prune_check: Callable[[], None] | None = None) -> None:
         store = self._store
         terms = await self._retention.terms_for(cause, (ObjectKind.VOLUME, state.name))
-        newest = store.log.newest(VOLUME, state.name)
-        if newest.created_at != state.created_at:  # Another volume may have taken the name since this one was chosen.
-            raise Rejected(Reason.NOT_FOUND, f"get {state.name}: no such volume")
-        kept = keeping.volume(terms, newest)
+
+        def check() -> None:
+            """Refuse if another volume has taken the name since this one was chosen, even in the same clock tick."""
+            newest = store.log.newest(VOLUME, state.name)
+            if (newest.created_at, newest.labels, newest.options) != (state.created_at, state.labels, state.options):
+                raise Rejected(Reason.NOT_FOUND, f"get {state.name}: no such volume")
+            if prune_check is not None:
+                prune_check()
+
+        check()
+        kept = keeping.volume(terms, store.log.newest(VOLUME, state.name))
         command = RemoveVolume(
             name=state.name,
             at=store.clock.now_ns(),
             kept_id=keeping.folder_of(kept),
             overrides_protection=prune_check is not None,
         )
-        await store.log.execute(*kept, command, cause=cause, check=prune_check)
+        await store.log.execute(*kept, command, cause=cause, check=check)
         with trio.move_on_after(REMOVE_DEADLINE_S):
             after = await store.pump.until(VOLUME, state.name, lambda now: now.status is not VolumeStatus.REMOVING)
             if after.status is VolumeStatus.READY and after.remove_error:
