@@ -48,11 +48,21 @@ class ForkedProcess:
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        with self._lock, contextlib.suppress(BlockingIOError):
-            if self.returncode is None:
-                self.returncode = int(self._reports.recv(32, socket.MSG_DONTWAIT))
+        with self._lock:
+            if self.returncode is None and self._has_report():
+                self.returncode = int(self._reports.recv(32))
                 self._reports.close()
         return self.returncode
+
+    def _has_report(self) -> bool:
+        """Return whether a message has arrived.
+
+        A `recv` that does not block cannot tell. If the server sends its message and closes the socket between the
+        kernel's look at the queue and its look at the connection, it returns the end of the stream instead.
+        """
+        poller = select.poll()
+        poller.register(self._reports, select.POLLIN)
+        return bool(poller.poll(0))
 
     def wait(self, timeout: float | None = None) -> int:
         started_at = time.monotonic()
