@@ -24,6 +24,7 @@ def write_cli_plugins(config: Path) -> None:
     for command, entry in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].items():
         if command.startswith("docker-"):
             module, _, function = entry.partition(":")
-            program = f"#!{sys.executable}\nfrom {module} import {function}\nraise SystemExit({function}())\n"
+            start = f"#!{sys.executable}\nimport sys\nsys.path.insert(0, {str(ROOT)!r})\n"
+            program = f"{start}from {module} import {function}\nraise SystemExit({function}())\n"
             (folder / command).write_text(program)
             (folder / command).chmod(0o755)
