@@ -83,7 +83,7 @@ from engine.lib.errors import Reason, Rejected
 ROLLBACK_ACTOR = "reactor:rollback"
 AUTOMATIC_ACTOR = "reactor:failed-update"
 RESPONSES_KEPT = 10
-TAKEN_BACK_KEPT = 10
+TAKEN_BACK_KEPT = 100
 _NOBODY = Cause(actor="", correlation="")
 
 
@@ -154,6 +154,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         on_failure: Its label `ishmael.on-failed-update`.
         folders: The identity of each marked folder at its last start, by path.
         is_changed: Its service is new, or has had another image or other settings since the target.
+        was_in_trouble: Its service was in trouble just before the deployment began.
         failure: Its trouble, as long as that makes the deployment failed.
         outage: Why it is an error whatever the verdict, until it has been well for long enough. It needs the label.
         down_since: If the deployment had long been running without it when it ended: the time of its last exit, in ns,
@@ -174,6 +175,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     on_failure: OnFailedUpdate = OnFailedUpdate.NONE
     folders: Mapping[str, str] = {}
     is_changed: bool = True
+    was_in_trouble: bool = False
     hook: Hook | None = None
     failure: str = ""
     outage: str = ""
@@ -283,7 +285,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         keep_as: The name of the snapshots in which the current data is saved.
         detach: Do not wait until the containers are healthy.
         unwatched: The wanted containers whose failure does not fail the rollback. Jobs among them are left alone.
-        taken_back: The versions of the update that it takes back, which `docker upgrade` is not to repeat.
+        held_back: The combinations of versions that `docker upgrade` is not to deploy again. Most have one version.
+        taken_back: Only in logs of version 0.5: one such combination, with all essential services.
         warnings: What the rehearsal has found.
         by: The request. `docker undo` lists the objects that the rollback removes under this request's user.
     """
@@ -296,6 +299,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     keep_as: str = ""
     detach: bool = False
     unwatched: tuple[ContainerID, ...] = ()
+    held_back: tuple[tuple[Version, ...], ...] = ()
     taken_back: tuple[Version, ...] = ()
     warnings: tuple[str, ...] = ()
     by: Cause = _NOBODY
@@ -333,6 +337,43 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     refusal: str = ""
     outcome: str = ""
     notes: tuple[str, ...] = ()
+
+
+class Hindrance(enum.Enum):
+    """Why `docker upgrade` does not update a service."""
+
+    PULL_FAILED = "pull failed"
+    ROLLED_BACK = "rolled back"
+    OTHER_SOURCE = "other source"
+
+
+class LeftOut(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A service because of which `docker upgrade` leaves out a part of its project.
+
+    Attributes:
+        service: Its name in the Compose file.
+        part: The services that are left out with it, including itself.
+        detail: For `OTHER_SOURCE`, a clause with the path and both sources.
+    """
+
+    service: str
+    reason: Hindrance
+    part: tuple[str, ...] = ()
+    detail: str = ""
+
+
+class Findings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a run of `docker upgrade` has found.
+
+    Attributes:
+        skipped: Why it has left the whole project alone, such as "shop is down"; or "".
+        stopped: The name of the container whose stop by a person is that reason, or "".
+        left_out: The reasons for which it has left out parts.
+    """
+
+    skipped: str = ""
+    stopped: str = ""
+    left_out: tuple[LeftOut, ...] = ()
 
 
 class DeploymentCommand(Command, frozen=True, kw_only=True):
@@ -376,9 +417,11 @@ class RespondToUpdate(DeploymentCommand, frozen=True, kw_only=True):
 
 
 class ReportUpgrade(DeploymentCommand, frozen=True, kw_only=True):
-    """Record each failure of `docker upgrade`, and the first success after one."""
+    """Record the end of a run of `docker upgrade`, unless the last one has ended in the same way."""
 
+    at: int
     failure: str
+    findings: Findings = Findings()
 
 
 class RequestRollback(DeploymentCommand, frozen=True, kw_only=True):
@@ -452,10 +495,17 @@ class UpdateRespondedTo(Event, frozen=True, kw_only=True):
 
 
 class UpgradeEnded(Event, frozen=True, kw_only=True):
-    """`docker upgrade` has failed, or has succeeded after a failure."""
+    """A run of `docker upgrade` has ended with another failure, or other findings, than the one before.
+
+    Attributes:
+        at: When it has ended, in ns.
+        failure: Why it has failed, or "".
+    """
 
     NAME: ClassVar[str] = "deployment.upgrade_ended"
+    at: int = 0
     failure: str = ""
+    findings: Findings = Findings()
 
 
 class UpdateChecked(Event, frozen=True, kw_only=True):
@@ -578,9 +628,10 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
-        taken_back: The `Rollback.taken_back` of the last rollbacks that have succeeded.
+        taken_back: The last `TAKEN_BACK_KEPT` combinations of versions that rollbacks have held back.
         warnings: The warnings of the last rollback that has succeeded.
-        upgrade_failure: Why the last `docker upgrade` has failed, or "".
+        upgrade_failure: Why the last `docker upgrade` that did not skip the project has failed, or "".
+        last_upgrade: How the last `docker upgrade` has ended. Its time is that of the first run that ended so.
     """
 
     scope: str
@@ -594,6 +645,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     taken_back: tuple[tuple[Version, ...], ...] = ()
     warnings: tuple[str, ...] = ()
     upgrade_failure: str = ""
+    last_upgrade: UpgradeEnded = UpgradeEnded()
 
     @property
     def name(self) -> str:
@@ -663,7 +715,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case UpdateChecked():
             return state
         case UpgradeEnded():
-            return replace(state, upgrade_failure=event.failure)
+            failure = state.upgrade_failure if event.findings.skipped else event.failure
+            return replace(state, upgrade_failure=failure, last_upgrade=event)
         case RollbackRequested():
             return replace(state, rollback=event.rollback, is_data_restored=False, error="")
         case DataRolledBack():
@@ -675,7 +728,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             assert rollback is not None
             saved = [f"The newer data is in the snapshot @{rollback.keep_as}"] if state.is_data_restored else []
             state = _with_outcome(state, outcome=rollback.outcome(state.name), notes=(*saved, *event.warnings))
-            taken_back = tuple(filter(None, (*state.taken_back, rollback.taken_back)))[-TAKEN_BACK_KEPT:]
+            combinations = (*state.taken_back, rollback.taken_back, *rollback.held_back)
+            taken_back = tuple(filter(None, combinations))[-TAKEN_BACK_KEPT:]
             return replace(state, rollback=None, warnings=event.warnings, taken_back=taken_back)
         case RollbackFailed():
             state = _with_outcome(state, refusal=f"the rollback has failed: {event.error}")
@@ -725,9 +779,7 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed")
             return (UpdateRespondedTo(response=command.response),)
         case ReportUpgrade():
-            if state.status is S.ABSENT:
-                raise Rejected(Reason.NOT_FOUND, f"the project {state.name} has no deployment")
-            return (UpgradeEnded(failure=command.failure),) if command.failure or state.upgrade_failure else ()
+            return _upgrade_ended(state, command)
         case RequestRollback():
             check_idle(state)
             if state.numbered(command.rollback.to) is None:
@@ -744,6 +796,15 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
             return (RolledBack(warnings=command.warnings) if has_succeeded else RollbackFailed(error=command.error),)
         case _:
             assert_never(command)
+
+
+def _upgrade_ended(state: HistoryState, command: ReportUpgrade) -> tuple[Event, ...]:
+    if state.status is S.ABSENT:
+        if command.findings.skipped:
+            return ()
+        raise Rejected(Reason.NOT_FOUND, f"the project {state.name} has no deployment")
+    ended = UpgradeEnded(at=command.at, failure=command.failure, findings=command.findings)
+    return () if ended == replace(state.last_upgrade, at=command.at) else (ended,)
 
 
 def _changes(current: Deployment, members: tuple[Member, ...]) -> tuple[Event, ...]:

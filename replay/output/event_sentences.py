@@ -287,6 +287,8 @@ def _own_sentence(event: Event) -> str:
         case deployment.UpdateRespondedTo(response=response):
             outcome = f"is not rolled back: {response.refusal}" if response.refusal else "is to be rolled back"
             return f"deployment {response.number} {outcome}"
+        case deployment.UpgradeEnded(findings=findings) if findings.skipped:
+            return f"docker upgrade did nothing, because {findings.skipped}"
         case deployment.UpgradeEnded():
             return f"docker upgrade failed: {event.failure}" if event.failure else "docker upgrade succeeded"
         case deployment.UpdateChecked():

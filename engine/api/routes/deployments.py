@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import msgspec
 from quart import Blueprint, Response
 
-from engine.aggregates.deployment import Deployment
+from engine.aggregates.deployment import Deployment, Findings
 from engine.aggregates.snapshot import SnapshotState
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
@@ -19,13 +19,11 @@ from engine.lib.errors import Reason, Rejected
 from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.rollback.requests import DeploymentRow, RollbackOperations, RollbackOptions
 from engine.operations.swarm.access import SwarmAccess
-from engine.planning.rollback.upgrades import WantedService
+from engine.planning.rollback.upgrades import UpgradeRequest
 
 
-class _CheckBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    services: dict[str, WantedService] = {}
-    inactive: tuple[str, ...] = ()
-    retry: bool = False
+class _ReportBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    findings: Findings = Findings()
 
 
 def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm: SwarmAccess) -> Blueprint:
@@ -79,14 +77,18 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
 
     @routes.post("/deployments/<name>/check")
     async def check(name: str) -> Response:
-        body = await decode_body(request, _CheckBody)
-        advice = await upgrades.check(name, body.services, cause_of(request), retry=body.retry, inactive=body.inactive)
+        advice = await upgrades.check(name, await decode_body(request, UpgradeRequest), cause_of(request))
         return json_response(
             {
                 "Deployment": advice.deployment,
-                "Changed": advice.changed,
-                "Leave": advice.leave,
+                "Selected": sorted(advice.selected),
+                "Services": sorted(advice.services),
+                "Changed": sorted(advice.changed),
+                "Leave": advice.findings.skipped,
                 "Refusal": advice.refusal,
+                "Failure": advice.failure,
+                "Notes": advice.notes,
+                "Findings": advice.findings,
                 "EngineStartedAt": rfc3339_nano(upgrades.engine_started_at),
             }
         )
@@ -107,7 +109,8 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
 
     @routes.post("/deployments/<name>/report")
     async def report(name: str) -> Response:
-        await upgrades.report(name, Query.of(request).text("failure"), cause_of(request))
+        body = await decode_body(request, _ReportBody, required=False)
+        await upgrades.report(name, Query.of(request).text("failure"), body.findings, cause_of(request))
         return empty()
 
     @routes.delete("/deployments/<name>")

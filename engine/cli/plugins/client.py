@@ -51,11 +51,11 @@ class Client:
         with self.request(method, path, query, body) as response:
             return json.loads(response.read() or "null")
 
-    def post_json(self, path: str, document: object) -> Any:
+    def post_json(self, path: str, document: object, query: Query | None = None) -> Any:
         """Like `json`, for a request whose body is a JSON document."""
         body = [json.dumps(document).encode()]
-        with self.request("POST", path, body=body, headers={"Content-Type": "application/json"}) as response:
-            return json.loads(response.read())
+        with self.request("POST", path, query, body, {"Content-Type": "application/json"}) as response:
+            return json.loads(response.read() or "null")
 
     def post_with_credentials(self, path: str, query: Query) -> Any:
         """Like `json`, for a request that may pull images. A dry run tells which registries need credentials."""

@@ -13,11 +13,13 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn
 from urllib.parse import quote
 
+from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError, Query
 from engine.cli.plugins.output import print_warnings
 from engine.cli.plugins.plugin import Argument, Command, run_plugin
@@ -58,11 +60,9 @@ class _Compose:
 
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         """Return the services of inactive profiles. An error in one of them must not fail the update."""
-        if not (active := model.get("services")):
-            return []  # `up` will say that no service is selected.
         words = [*self._options, "--profile", "*", "config", "--no-consistency", "--services"]
         done = subprocess.run([*self._program, *words], input="", capture_output=True, text=True, check=False)
-        return [name for name in done.stdout.split() if name not in active]
+        return [name for name in done.stdout.split() if name not in model["services"]]
 
     def hashes(self, name: str) -> dict[str, str]:
         """Return the hash of each service. It takes two steps, because `--hash` alone does not read an `env_file`."""
@@ -79,100 +79,118 @@ class _Compose:
         return done.stdout
 
 
+class _Run:
+    """One run for a project. Methods raise CommandError.
+
+    Attributes:
+        findings: What the engine's last check has found, for the report at the end.
+    """
+
+    def __init__(self, client: Client, compose: _Compose, model: Mapping[str, Any], arguments: Namespace) -> None:
+        self._client = client
+        self._compose = compose
+        self._model = model
+        self._arguments = arguments
+        self.name: str = model["name"]
+        self.findings: object = {}
+
+    def upgrade(self) -> None:
+        """Update what can be updated, or say why the project is left alone. Only a good result returns."""
+        request = self._request()
+        advice = self._check(request | {"DryRun": True})
+        if not advice["Leave"]:
+            failed_pulls = self._pull(advice["Selected"])
+            self._build(advice["Selected"])
+            advice = self._check(request | {"FailedPulls": failed_pulls})
+        if advice["Leave"]:
+            _say(f"Nothing was done, because {advice['Leave']}.")
+            return
+        for note in advice["Notes"]:
+            _say(note)
+        if refusal := advice["Refusal"]:
+            raise CommandError(f"{self.name} runs as before. It was not updated: {refusal}.\n{advice['Failure']}")
+        try:
+            if advice["Services"]:
+                self._deploy(advice)
+        except CommandError as error:
+            raise CommandError(f"{error}\n{advice['Failure']}") from error
+        if advice["Failure"]:
+            raise CommandError(advice["Failure"])
+
+    def _request(self) -> dict[str, object]:
+        model = self._model
+        if not (services := model.get("services")):
+            raise CommandError("Nothing was changed. The Compose file has no service in its active profiles.")
+        if unknown := [name for name in self._arguments.service if name not in services]:
+            raise CommandError(f"Nothing was changed. Not in the Compose file or its active profiles: {unknown[0]}.")
+        return {
+            "Services": compose_model.services(model, self._compose.hashes(self.name)),
+            "Networks": compose_model.network_hashes(model),
+            "Inactive": self._compose.inactive_services(model),
+            "Only": self._arguments.service,
+            "Retry": self._arguments.retry,
+        }
+
+    def _check(self, request: Mapping[str, object]) -> Any:
+        advice = self._client.post_json(_path(self.name, "check"), request)
+        self.findings = advice["Findings"]
+        return advice
+
+    def _pull(self, selected: Collection[str]) -> list[str]:
+        """Pull the images of these services, and return the services for which that has failed."""
+        services = [name for name in compose_model.services_to_pull(self._model) if name in selected]
+        if not services:
+            return []
+        _say(f"Pulling the images of {self.name}.")
+        pull = partial(self._compose.run, "pull", "--ignore-buildable", *(() if sys.stderr.isatty() else ("--quiet",)))
+        if not pull(*services):
+            return []
+        # Compose gives up at the first failure, and its exit code does not say which one that was.
+        return [name for name in services if len(services) == 1 or pull(name)]
+
+    def _build(self, selected: Collection[str]) -> None:
+        """Build what `up` builds in any case, but too late for the check of the images."""
+        built = [name for name in selected if self._model["services"][name].get("pull_policy") == "build"]
+        if built and (code := self._compose.run("build", *built)):
+            raise CommandError(f"{self.name} runs as before. {_failure('build', code)}")
+
+    def _deploy(self, advice: Mapping[str, Any]) -> None:
+        client = self._client
+        name = self.name
+        before = advice["Deployment"]
+        _say(f"Updating {', '.join(advice['Changed'])}." if advice["Changed"] else "No new version was found.")
+        running = _running_services(client, name)
+        if others := sorted(set(running.values()).difference(self._model["services"])):
+            _say(f"Not in the Compose file or its active profiles, and so not updated: {', '.join(others)}.")
+
+        options = ["--remove-orphans"] if self._arguments.remove_orphans else []
+        if self._model["services"].keys() - set(advice["Services"]):
+            # An orphan may be the former name of a service that is left out. This also overrides Compose's variable.
+            options = ["--remove-orphans=false", *advice["Services"]]
+        code = _up(client, self._compose, name, advice["EngineStartedAt"], options)
+        is_unstarted = code and _ask_patiently(client, "GET", _path(name, "progress"))["Deployment"] == before
+        if is_unstarted and running.keys() - _running_services(client, name).keys():
+            raise CommandError(f"{_bring_back(client, name, before)} {_failure('up', code)}")
+        result = _wait_for_verdict(client, name, before)
+        if result["Stage"] != "good":
+            raise CommandError(result["Message"])
+        if code:
+            raise CommandError(f"{result['Message']} But {_failure('up', code)}")
+        _say(result["Message"])
+
+
 def _run(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, _terminate)
     compose = _Compose(client, arguments)
-    name = ""
+    run = None
     try:
-        model = compose.model()
-        name = model["name"]
+        run = _Run(client, compose, compose.model(), arguments)
         _lock(_folder(arguments))
-        reason_to_leave = _upgrade(client, compose, model, arguments)
+        run.upgrade()
     except CommandError as error:
-        _record_failure(client, name, arguments, str(error).partition("\n")[0])
+        _record_failure(client, run, arguments, str(error).partition("\n")[0])
         raise
-    if reason_to_leave:
-        _say(f"Nothing was done, because {reason_to_leave}.")
-    else:
-        _ask_patiently(client, "POST", _path(name, "report"))
-
-
-def _upgrade(client: Client, compose: _Compose, model: Mapping[str, Any], arguments: Namespace) -> str:
-    """Update the project, or return why it is left alone. Raises CommandError unless the result is good."""
-    name = model["name"]
-    inactive = compose.inactive_services(model)
-    if reason := _check(client, name, {}, inactive)["Leave"]:
-        return str(reason)
-    _say(f"Pulling the images of {name}.")
-    quiet = () if sys.stderr.isatty() else ("--quiet",)
-    if code := compose.run("pull", "--ignore-buildable", *quiet, *_services_to_pull(model)):
-        raise CommandError(f"{name} runs as before. {_failure('pull', code)}")
-    # `up` builds these in any case, but too late for the check of their images.
-    built = [key for key, service in model.get("services", {}).items() if service.get("pull_policy") == "build"]
-    if built and (code := compose.run("build", *built)):
-        raise CommandError(f"{name} runs as before. {_failure('build', code)}")
-    advice = _check(client, name, _services(model, compose.hashes(name)), inactive, retry=arguments.retry)
-    if advice["Leave"]:
-        return str(advice["Leave"])
-    _say(f"Updating {', '.join(advice['Changed'])}." if advice["Changed"] else "No new version was found.")
-
-    running = _running_services(client, name)
-    if others := sorted(set(running.values()).difference(model.get("services", ()))):
-        _say(f"Not in the Compose file or its active profiles, and so not updated: {', '.join(others)}.")
-
-    options = ("--remove-orphans",) if arguments.remove_orphans else ()
-    code = _up(client, compose, name, advice["EngineStartedAt"], options)
-    is_unstarted = code and _ask_patiently(client, "GET", _path(name, "progress"))["Deployment"] == advice["Deployment"]
-    if is_unstarted and running.keys() - _running_services(client, name).keys():
-        raise CommandError(f"{_bring_back(client, name, advice['Deployment'])} {_failure('up', code)}")
-    result = _wait_for_verdict(client, name, advice["Deployment"])
-    if result["Stage"] != "good":
-        raise CommandError(result["Message"])
-    if code:
-        raise CommandError(f"{result['Message']} But {_failure('up', code)}")
-    _say(result["Message"])
-    return ""
-
-
-def _services_to_pull(model: Mapping[str, Any]) -> list[str]:
-    """Return all services but those that run an image which another one builds. `--ignore-buildable` misses them."""
-    services = model.get("services", {})
-    images = {
-        name: service.get("image", f"{model['name']}-{name}").removesuffix(":latest")
-        for name, service in services.items()
-    }
-    built = {images[name] for name, service in services.items() if "build" in service}
-    return [name for name, service in services.items() if "build" in service or images[name] not in built]
-
-
-def _services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, object]:
-    """Return what the engine needs to know of the services that get containers."""
-    providers = {name for name, service in model.get("services", {}).items() if "provider" in service}
-
-    def gets_settings_at_up(service: Mapping[str, Any]) -> bool:
-        """Compose's command `config` does not hash those."""
-        return bool(service.get("use_api_socket") or providers.intersection(service.get("depends_on", ())))
-
-    return {
-        name: {
-            "Hash": "" if gets_settings_at_up(service) else hashes.get(name, ""),
-            "Image": service.get("image", ""),
-            "MountedImages": [mount["source"] for mount in service.get("volumes", ()) if mount.get("type") == "image"],
-            "DependsOn": list(service.get("depends_on", ())),
-            "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
-        }
-        for name, service in model.get("services", {}).items()
-        if name not in providers and service.get("scale", service.get("deploy", {}).get("replicas")) != 0
-    }
-
-
-def _check(
-    client: Client, name: str, services: Mapping[str, object], inactive: Sequence[str], *, retry: bool = False
-) -> Any:
-    advice = client.post_json(_path(name, "check"), {"Services": services, "Inactive": inactive, "Retry": retry})
-    if advice["Refusal"]:
-        raise CommandError(f"{name} runs as before. It was not updated: {advice['Refusal']}.")
-    return advice
+    _patiently(partial(client.post_json, _path(run.name, "report"), {"Findings": run.findings}))
 
 
 def _up(client: Client, compose: _Compose, name: str, engine_started_at: str, options: Sequence[str]) -> int:
@@ -249,19 +267,24 @@ def _wait_for_verdict(client: Client, name: str, since: int) -> Any:
 
 
 def _ask_patiently(client: Client, method: str, path: str, query: Query | None = None) -> Any:
+    return _patiently(partial(client.json, method, path, query))
+
+
+def _patiently(request: Callable[[], Any]) -> Any:
     """Send a request, and repeat it each second while the engine is away."""
     for _ in range(ENGINE_RETURN_S):
         try:
-            return client.json(method, path, query)
+            return request()
         except ConnectionLostError:
             time.sleep(1)
-    return client.json(method, path, query)
+    return request()
 
 
-def _record_failure(client: Client, name: str, arguments: Namespace, failure: str) -> None:
+def _record_failure(client: Client, run: _Run | None, arguments: Namespace, failure: str) -> None:
+    body = {"Findings": run.findings if run else {}}
     try:
-        for project in [name] if name else arguments.project_name[-1:] or _projects_in_folder(client, arguments):
-            client.json("POST", _path(project, "report"), {"failure": failure})
+        for project in [run.name] if run else arguments.project_name[-1:] or _projects_in_folder(client, arguments):
+            client.post_json(_path(project, "report"), body, {"failure": failure})
     except CommandError as error:
         print(f"The failure was not recorded: {printable(str(error))}", file=sys.stderr)
 
@@ -296,11 +319,12 @@ PLUGIN = Command(
     "Pull and deploy a Compose project, and wait until the update is good",
     _run,
     (
+        Argument("service", "update only these services, and those that are connected to them", "SERVICE", "*"),
         *_PROJECT_OPTIONS,
         Argument("--remove-orphans", "remove the containers of services that are no longer in the Compose file"),
-        Argument("--retry", "deploy a version although it was rolled back before"),
+        Argument("--retry", "deploy a version that was rolled back, or another source for a marked path"),
     ),
-    examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry",
+    examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry wiki",
 )
 
 

@@ -41,6 +41,7 @@ from engine.operations.volume.secrets import with_encrypted_options
 from engine.planning import transactions
 from engine.planning.container import random_names
 from engine.planning.container.create import ContainerPlanner, Request
+from engine.planning.rollback.sources import source_warnings
 from engine.reactors.container import ids
 from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.image.reactor import ImageReactor
@@ -249,7 +250,8 @@ class CreateOperations:
             async with _key_erased_on_failure(store.vault, container_id):
                 request = await with_swarm_networks(store.views, self._swarm.attachments, stack, container_id, request)
             created = await self._creator.create(container_id, name, request, options, cause)
-        about_data = await self._deployments.data_warnings(store.container(container_id))
+        state = store.container(container_id)
+        about_data = (*source_warnings(state, store.views), *await self._deployments.data_warnings(state))
         return replace(created, warnings=(*created.warnings, *about_data, *await self._network_warnings(container_id)))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:

@@ -58,7 +58,7 @@ from engine.planning.rollback.members import (
     with_hook_outcome,
     with_new_hook,
 )
-from engine.planning.rollback.observations import Now, observe
+from engine.planning.rollback.observations import Now, observe, recent_trouble_of
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
 from engine.planning.rollback.unmarked import UnmarkedMount, unmarked_mounts, wants_data
 from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
@@ -111,7 +111,8 @@ class DeploymentHistory:
 
     @property
     def comparison(self) -> Comparison:
-        return Comparison(self._store.views, self._store.vault.decrypt_if_possible)
+        store = self._store
+        return Comparison(store.views, store.vault.decrypt_if_possible, partial(recent_trouble_of, now=self.now()))
 
     def is_beginning(self, scope: str) -> bool:
         """Return whether a start waits for the snapshot before an update."""

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import trio
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import HistoryState, ReportUpgrade
+from engine.aggregates.deployment import Findings, HistoryState, ReportUpgrade
 from engine.aggregates.values.container.compose import service_of
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SKIP, SNAPSHOT_LABEL
 from engine.drivers.interfaces.snapshots import Progress
@@ -18,8 +18,9 @@ from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import is_stopped
+from engine.planning.rollback.findings import not_updated, notes_on
 from engine.planning.rollback.members import data_of
-from engine.planning.rollback.upgrades import Stage, Upgrade, UpgradeProgress, WantedService, progress_of
+from engine.planning.rollback.upgrades import Stage, Upgrade, UpgradeProgress, UpgradeRequest, progress_of
 from engine.planning.snapshot import data_in, writes_to
 
 POLL_S = 0.5
@@ -29,19 +30,27 @@ _TRIAL = SnapshotTerms(keep_for_ns=3600 * SECOND_NS)
 
 
 class Advice(NamedTuple):
-    """Whether to run `compose up`.
+    """Whether to run `compose up`, and for which services.
 
     Attributes:
         deployment: The number of the current deployment.
+        selected: The services of the parts that the user has asked for.
+        services: The selected services that are for `compose up`.
         changed: The services that it would add or replace.
-        leave: Why the project is to be left alone, which is no failure; or "".
+        findings: What the run is to report at its end.
         refusal: Why the update must not begin, or "".
+        failure: Which parts are left out and why, if that fails the run; or "".
+        notes: Sentences about what is left out without a failure.
     """
 
     deployment: int = 0
-    changed: tuple[str, ...] = ()
-    leave: str = ""
+    selected: Collection[str] = ()
+    services: Collection[str] = ()
+    changed: Collection[str] = ()
+    findings: Findings = Findings()
     refusal: str = ""
+    failure: str = ""
+    notes: Sequence[str] = ()
 
 
 class UpgradeOperations:
@@ -60,43 +69,36 @@ class UpgradeOperations:
         """The time of this engine's start, in ns, by which a client notices that it was interrupted."""
         return self._history.timeline.origin
 
-    async def check(
-        self, name: str, wanted: Mapping[str, WantedService], cause: Cause, *, retry: bool, inactive: Collection[str]
-    ) -> Advice:
-        """Find out whether a project may get these services.
-
-        Args:
-            name: The project.
-            wanted: The services of its Compose file. Without any, this only tells whether the project is down.
-            cause: The request.
-            retry: Allow an update that a rollback has taken back.
-            inactive: The services of its inactive profiles.
-        """
+    async def check(self, name: str, request: UpgradeRequest, cause: Cause) -> Advice:
+        """Find out which of its services a project may get now."""
         views = self._store.views
         scope = f"project/{name}"
         await self._history.observe(scope, cause)
         if (history := views.deployments.get(scope)) is None:
             if all(map(is_stopped, views.containers.of_scope(scope))):
-                return Advice(leave=f"{name} is down")
+                return Advice(findings=Findings(skipped=f"{name} is down"))
             return Advice(refusal=f"with undo turned off, only a project with {ON_FAILED_UPDATE_LABEL} gets a verdict")
-        upgrade = Upgrade(history, wanted, views)
-        changed = tuple(sorted(service.partition("/")[2] for service in upgrade.changed))
-        advice = Advice(history.current.number, changed)
+        upgrade = Upgrade(history, request, views, self._history.now())
+        advice = Advice(history.current.number, upgrade.selected)
         if history.rollback:
             return advice._replace(refusal="a rollback is in progress")
-        if reason := upgrade.reason_to_leave(self._history.now(), inactive):
-            return advice._replace(leave=reason)
-        if paused := upgrade.paused_container():
-            return advice._replace(refusal=f"{paused} is paused, so `docker compose up` would fail; unpause it")
-        if not retry and (repeated := upgrade.repeated_services()):
-            problem = f"{', '.join(repeated)} would get the version that was rolled back"
-            return advice._replace(refusal=f"{problem}; `docker upgrade --retry` tries it again")
-        try:
-            if any(wanted[service].labels.get(SNAPSHOT_LABEL) != SKIP for service in changed):
-                await self._try_snapshot(history, upgrade.changed, cause)
-        except (Rejected, DriverError) as error:
-            return advice._replace(refusal=f"the snapshot cannot be taken: {error.message}")
-        return advice
+        if findings := upgrade.reason_to_leave():
+            return advice._replace(findings=findings)
+        refusal = upgrade.refusal()
+        has_snapshot = any(request.services[service].labels.get(SNAPSHOT_LABEL) != SKIP for service in upgrade.changed)
+        if has_snapshot and not refusal and not request.dry_run:
+            try:
+                await self._try_snapshot(history, {f"{name}/{service}" for service in upgrade.changed}, cause)
+            except (Rejected, DriverError) as error:
+                refusal = f"the snapshot cannot be taken: {error.message}"
+        return advice._replace(
+            services=upgrade.services,
+            changed=upgrade.changed,
+            findings=Findings(left_out=upgrade.left_out),
+            refusal=refusal,
+            failure=not_updated(name, upgrade.left_out, is_whole=not upgrade.services),
+            notes=list(notes_on(upgrade.broken)),
+        )
 
     async def _try_snapshot(self, history: HistoryState, changed: Collection[str], cause: Cause) -> None:
         """Take a snapshot and remove it, because only a copy shows that every file can be read and has room."""
@@ -132,7 +134,10 @@ class UpgradeOperations:
         """Return the number of a project's current deployment, or of a later update whose snapshot has failed."""
         return self._history.state(f"project/{name}").next_number - 1
 
-    async def report(self, name: str, failure: str, cause: Cause) -> None:
-        """Record why an upgrade has failed, or with "" that it has succeeded."""
-        command = ReportUpgrade(scope=f"project/{name}", failure=failure[:FAILURE_LENGTH_MAX])
-        await self._store.log.execute(command, cause=cause)
+    async def report(self, name: str, failure: str, findings: Findings, cause: Cause) -> None:
+        """Record the end of a run. `failure` is "" if it has succeeded."""
+        store = self._store
+        command = ReportUpgrade(
+            scope=f"project/{name}", at=store.clock.now_ns(), failure=failure[:FAILURE_LENGTH_MAX], findings=findings
+        )
+        await store.log.execute(command, cause=cause)

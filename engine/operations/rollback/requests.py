@@ -43,9 +43,9 @@ from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
 from engine.planning.rollback.choice import as_it_ended, candidates_of, choose_target, rollback_to, with_downtime
+from engine.planning.rollback.held_versions import held_back
 from engine.planning.rollback.members import data_of, deployed_state
 from engine.planning.rollback.observations import trouble_of
-from engine.planning.rollback.upgrades import taken_back
 from engine.planning.snapshot import data_in, volume_for
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
@@ -230,13 +230,14 @@ class RollbackOperations:
         target = as_it_ended(target, present, store.views, self._history.now())
         with prefixed(f"cannot roll back to deployment {target.number}: "):
             rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
-            unwatched = self._history.comparison.unwatched(rollback, is_automatic=cause.actor == AUTOMATIC_ACTOR)
+            is_automatic = cause.actor == AUTOMATIC_ACTOR
+            unwatched = self._history.comparison.unwatched(rollback, history.current, is_automatic=is_automatic)
             rollback = replace(
                 rollback,
                 keep_as=self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes)),
                 detach=options.detach,
                 unwatched=unwatched,
-                taken_back=taken_back(history.current.members, rollback.wanted, store.views),
+                held_back=held_back(history.current.members, rollback.wanted, store.views, self._history.now()),
                 by=Cause(actor=cause.actor, correlation=cause.correlation),
             )
             if not options.accept_folders:

@@ -68,7 +68,7 @@ def decide_rollback(history: HistoryState, views: Views, now: Now) -> WayBack | 
 
 def intervention(essential: Sequence[Observation]) -> str:
     """Return which essential container a client has stopped or removed during this deployment, or ""."""
-    for each in essential:
+    for each in (each for each in essential if each.has_vote):
         if each.is_removed and not each.member.is_pruned:
             return f"a client has removed {each.member.name}"
         if each.state.manually_stopped and is_stopped(each.state) and each.member.activity is not Activity.STOPPED:

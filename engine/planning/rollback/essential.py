@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, Member, Rollback
 from engine.aggregates.values.container.compose import depends_on
 from engine.aggregates.values.container.dependencies import Need
@@ -60,12 +61,22 @@ class Services(NamedTuple):
             return set(changed)
         return self.with_dependencies(self.labelled).intersection(changed).union(self.labelled)
 
+    def without_vote(self, deployment: Deployment) -> set[str]:
+        """Return the services that were in trouble before the update, if neither they nor a dependency is changed."""
+        troubled = {member.service for member in deployment.members if member.was_in_trouble}
+        return {service for service in troubled if deployment.changed.isdisjoint(self.with_dependencies([service]))}
+
 
 class Comparison(NamedTuple):
-    """Compares containers with earlier ones."""
+    """Compares containers with earlier ones.
+
+    Attributes:
+        recent_trouble: Returns the trouble that a container has now or has had within the observation period, or "".
+    """
 
     views: Views
     decrypt: Decrypt
+    recent_trouble: Callable[[ContainerState], str] = lambda _: ""
 
     def compared(self, member: Member, previous: Deployment | None, target: Deployment | None) -> Member:
         """Return a member of a new deployment, given the deployment that ends and the new one's rollback target."""
@@ -74,20 +85,25 @@ class Comparison(NamedTuple):
         # The target's version may not run on the data that another version has left, so going back is a change too.
         was_changed = previous is not target and before is not None and before.is_changed
         member = replace(member, is_changed=original is None or was_changed or self._differ(original, member))
+        member = replace(member, was_in_trouble=before is not None and self._is_in_trouble(before))
         if before is not None and before.container_id == member.container_id:
             return replace(member, folders=before.folders, hook=before.hook, outage=before.outage)
         return member
 
-    def unwatched(self, rollback: Rollback, *, is_automatic: bool) -> tuple[ContainerID, ...]:
+    def unwatched(self, rollback: Rollback, ending: Deployment, *, is_automatic: bool) -> tuple[ContainerID, ...]:
         """Return the containers whose failure does not fail a rollback: those without the label that stay.
 
         For an automatic one, that includes those that were only recreated, or a bystander could prevent it. It
-        never includes what had failed in the target, or an awaited job that had not completed there.
+        never includes what had failed in the target, or an awaited job that had not completed there, unless that
+        service has no vote in `ending`, the update that is taken back.
         """
         present = {member.role: member for member in rollback.former}
         awaited = Services.of(rollback.wanted, self.views).awaited
+        without_vote = Services.of(ending.members, self.views).without_vote(ending)
 
         def is_needed(member: Member) -> bool:
+            if member.service in without_vote:
+                return False
             is_unfinished = member.service in awaited and member.activity is not Activity.JOB
             return member.is_labelled or bool(member.failure) or is_unfinished
 
@@ -97,6 +113,10 @@ class Comparison(NamedTuple):
             return not self._differ(member, other) if is_automatic else member.container_id == other.container_id
 
         return tuple(member.container_id for member in rollback.wanted if not is_needed(member) and stays(member))
+
+    def _is_in_trouble(self, member: Member) -> bool:
+        state = last_state(member.container_id, self.views)
+        return bool(member.failure or member.outage or (state and self.recent_trouble(state)))
 
     def _differ(self, first: Member, second: Member) -> bool:
         if first.container_id == second.container_id:

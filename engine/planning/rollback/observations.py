@@ -51,6 +51,7 @@ class Observation(NamedTuple):
         busy_since: When its running hook was started, or it itself if it is a running awaited job; else 0.
         good_at: When it will have worked for long enough; None if it does not work.
         grace_from: The last of its moments from which the deadline counts.
+        has_vote: It counts for the verdict, and not only for outages. See `Services.without_vote`.
     """
 
     member: Member
@@ -62,6 +63,7 @@ class Observation(NamedTuple):
     busy_since: int
     good_at: int | None
     grace_from: int
+    has_vote: bool = True
 
 
 def observe(deployment: Deployment, views: Views, now: Now) -> list[Observation]:
@@ -70,6 +72,8 @@ def observe(deployment: Deployment, views: Views, now: Now) -> list[Observation]
     essential = services.essential(deployment.changed)
     members = (member for member in deployment.members if member.service in essential)
     observed = [_observation(member, views, now, is_awaited=member.service in services.awaited) for member in members]
+    without_vote = services.without_vote(deployment)
+    observed = [each._replace(has_vote=each.member.service not in without_vote) for each in observed]
     # Portainer removes the old container only after the start of its replacement, so both are members.
     newest = {each.member.role: each for each in sorted(observed, key=lambda each: each.member.created_at)}
     return [each for each in observed if each is newest[each.member.role] or not is_stopped(each.state)]
@@ -126,6 +130,11 @@ def trouble_of(state: ContainerState, now: Now, *, since: int | None = None) -> 
     record = state.track_record
     is_over = record.relieved_at and trouble_ends_at(state, now) <= (now.at if since is None else since)
     return f"{state.name} {record.trouble}" if record.trouble and not is_over else ""
+
+
+def recent_trouble_of(state: ContainerState, now: Now) -> str:
+    """Return the trouble that a container has now, or has had within the observation period."""
+    return trouble_of(state, now, since=now.at - now.observation_ns)
 
 
 def trouble_ends_at(state: ContainerState, now: Now) -> int:

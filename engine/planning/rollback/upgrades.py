@@ -1,19 +1,20 @@
-"""Decides whether `docker upgrade` runs `compose up`, and when it has its result. Pure."""
+"""Decides which services `docker upgrade` passes to `compose up`, and when it has its result. Pure."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, HistoryState, Member, Verdict, Version
-from engine.aggregates.values.container.compose import service_of
-from engine.aggregates.values.labels import OnFailedUpdate, on_failed_update
+from engine.aggregates.deployment import Activity, Findings, Hindrance, HistoryState, LeftOut, Verdict, Version
+from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, NETWORK_LABEL, PROJECT_LABEL, SERVICE_LABEL
+from engine.aggregates.values.labels import OnFailedUpdate, marked_paths, on_failed_update
+from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import reports
@@ -22,11 +23,11 @@ from engine.planning.rollback.essential import Services
 from engine.planning.rollback.interruptions import is_interrupted, was_stopped_for_dependency
 from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.observations import Now, Observation, observe, trouble_of
+from engine.planning.rollback.parts import parts_of
+from engine.planning.rollback.sources import Switch, switches
 from engine.planning.rollback.verdicts import deadline_of, is_remainder, outage_of
+from engine.planning.snapshot import normalized, resolved
 from engine.projections.views import Views
-
-_BAD_COMMAND_CODES = (126, 127)
-"""Any other failure of a start, such as a taken port, may be the host's."""
 
 
 class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -35,81 +36,176 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     Attributes:
         hash: Its line of `docker compose config --hash`; "" if its containers would get another hash.
         mounted_images: The sources of its mounts of the type `image`.
+        mounts: The names of its named volumes and the paths of its binds, by their paths in the container.
         labels: Its labels that begin with `ishmael.`.
+        has_containers: It is neither scaled to 0 nor a provider.
     """
 
     hash: str = ""
     image: str = ""
     mounted_images: tuple[str, ...] = ()
+    mounts: dict[str, str] = {}
     depends_on: tuple[str, ...] = ()
     labels: dict[str, str] = {}
+    has_containers: bool = True
+
+
+class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What `docker upgrade` is to deploy.
+
+    Attributes:
+        services: The services of the active profiles.
+        networks: Compose's hash of each network that it manages, by the network's key in the file.
+        inactive: The services of inactive profiles, which `compose stop` and `compose down` leave as they are.
+        only: Update only the parts of these services, if there are any.
+        failed_pulls: The services with an image that could not be pulled.
+        retry: Allow versions that were rolled back, and other sources for marked paths.
+        dry_run: Take no trial snapshot.
+    """
+
+    services: dict[str, WantedService] = {}
+    networks: dict[str, str] = {}
+    inactive: tuple[str, ...] = ()
+    only: tuple[str, ...] = ()
+    failed_pulls: tuple[str, ...] = ()
+    retry: bool = False
+    dry_run: bool = False
 
 
 class Upgrade:
-    """Compares a project with the services of its Compose file.
+    """Compares a project with the services of its Compose file. Services have their names in that file.
 
     Attributes:
-        changed: The services that `compose up` would add or replace, with names like `shop/web`.
+        selected: The services of the parts that the user has asked for.
+        left_out: The reasons for which some of these parts cannot be updated.
+        broken: The services of the unchanged parts in trouble, if another part has something new. Compose gives up
+            at the first container that does not start or get healthy, even if it has replaced others by then.
+        services: The other selected services, which are for `compose up`.
+        changed: The services among these that it would add or replace.
     """
 
-    def __init__(self, history: HistoryState, wanted: Mapping[str, WantedService], views: Views) -> None:
+    def __init__(self, history: HistoryState, request: UpgradeRequest, views: Views, now: Now) -> None:
         self._history = history
+        self._request = request
         self._views = views
+        self._now = now
         self._containers = views.containers.of_scope(history.scope)
-        self._wanted = {f"{history.name}/{name}": service for name, service in wanted.items()}
-        deployed = _versions(history.current.members, views)
-        self.changed = {name for name in self._wanted if name not in deployed or not self._would_get(deployed[name])}
-        needs = {name: [f"{history.name}/{other}" for other in each.depends_on] for name, each in self._wanted.items()}
-        labelled = {name for name, each in self._wanted.items() if _has_label(each.labels)}
-        labelled.update(each.service for each in history.current.members if each.is_labelled)  # An image can have it.
-        self._services = Services(needs, labelled & self._wanted.keys())
+        self._wanted = {name: service for name, service in request.services.items() if service.has_containers}
+        states = filter(None, (last_state(member.container_id, views) for member in history.current.members))
+        self._deployed = {_service_of(state): state for state in states}
+        self._outdated = set(filter(self._is_outdated, self._wanted))
 
-    def reason_to_leave(self, now: Now, inactive: Collection[str]) -> str:
-        """Return how a person has shown that the project is not to run, or "".
+        parts = [part for part in self._parts() if not request.only or set(part).intersection(request.only)]
+        self.selected = {name for part in parts for name in part}
+        self.left_out = tuple(each for part in parts for each in self._hindrances(part))
+        parts = [part for part in parts if all(each.part != part for each in self.left_out)]
+        self.changed = {name for part in parts for name in part} & self._outdated
+        troubled = {_service_of(state) for state in self._containers if self.changed and trouble_of(state, now)}
+        unchanged = (part for part in parts if self.changed.isdisjoint(part))
+        self.broken = {name for part in unchanged if troubled.intersection(part) for name in part}
+        self.services = {name for part in parts for name in part} - self.broken
 
-        `inactive` are the services of inactive profiles, which `compose stop` and `compose down` leave as they are.
-        """
+    def reason_to_leave(self) -> Findings | None:
+        """Return how a person has shown that the project is not to run, or None."""
+        now = self._now
         if is_interrupted(self._history, self._views, now):
-            return ""  # It was an interrupted update that has stopped containers.
-        up = {service_of(state.config.labels) for state in self._containers if _is_meant_to_run(state, now)}
+            return None  # It was an interrupted update that has stopped containers.
+        up = {_service_of(state) for state in self._containers if is_meant_to_run(state, now)}
         if not up:
-            return f"{self._history.name} is down"
-        if up <= {f"{self._history.name}/{name}" for name in inactive}:
-            return f"{self._history.name} is down, apart from inactive profiles"
-        # The verdict also waits for a labelled service that `up` leaves alone, such as one of an inactive profile.
-        labelled = {each.service for each in self._history.current.members if each.is_labelled}
-        essential = self._services.essential(self.changed) | labelled
-        pruned = (each for each in self._history.current.members if each.is_pruned and each.service in self._wanted)
+            return Findings(skipped=f"{self._history.name} is down")
+        if up.issubset(self._request.inactive):
+            return Findings(skipped=f"{self._history.name} is down, apart from inactive profiles")
+        essential = self._essential()
+        pruned = (each for each in self._history.current.members if each.is_pruned)
         removed = filter(None, (last_state(member.container_id, self._views) for member in pruned))
-        for state in (*self._containers, *removed):
-            is_held = service_of(state.config.labels) in essential and state.manually_stopped
+        for state in (*self._containers, *(each for each in removed if _service_of(each) in self._wanted)):
+            is_held = _service_of(state) in essential and state.manually_stopped
             if is_held and not was_stopped_for_dependency(state, self._views, now):
-                return f"{state.name} was stopped"
-        return ""
+                return Findings(skipped=f"{state.name} was stopped", stopped=state.name)
+        return None
 
-    def paused_container(self) -> str:
-        """Return the name of a container that a client has paused and that `compose up` would try to start, or ""."""
-        unchanged = self._wanted.keys() - self.changed
+    def refusal(self) -> str:
+        """Return why `compose up` would fail for `services`, or would cut off the others; or ""."""
         by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
+        staying = self._request.services.keys() - self.services if self.services else set()
         for state in self._containers:
+            service = _service_of(state)
             is_paused = state.status is Status.PAUSED and state.container_id not in by_snapshots
-            if is_paused and service_of(state.config.labels) in unchanged:
-                return state.name
+            if is_paused and service in (self.services & self._wanted.keys()) - self.changed:
+                return f"{state.name} is paused, so `docker compose up` would fail; unpause it"
+            if service in staying and (network := self._changed_network(state)):
+                problem = f"the network {network} would be created anew, but {service} uses it and is left out"
+                return f"{problem}; take that change back for now, or deploy it with `docker compose up`"
         return ""
 
-    def repeated_services(self) -> list[str]:
-        """Return the changed services if the update would repeat one that a rollback has taken back; else none."""
-        deciding = _deciding(self._services, self.changed)
-        for versions in self._history.taken_back:
-            by_service = {f"{self._history.name}/{version.service}": version for version in versions}
-            in_file = [version for service, version in by_service.items() if service in self._wanted]
-            if deciding <= by_service.keys() and all(map(self._would_get, in_file)):
-                return sorted(name.partition("/")[2] for name in deciding & self.changed)
-        return []
+    def _essential(self) -> set[str]:
+        """Return the services that the verdict would wait for, also those that `up` leaves alone."""
+        # An image can have the label too.
+        deployed = {name for name, state in self._deployed.items() if _has_label(state.config.labels)}
+        labelled = {name for name, each in self._wanted.items() if name in deployed or _has_label(each.labels)}
+        needs = {name: each.depends_on for name, each in self._wanted.items()}
+        return Services(needs, labelled).essential(self.changed) | deployed
+
+    def _parts(self) -> list[tuple[str, ...]]:
+        services = self._request.services
+        mounts = {name: self._sources(service) for name, service in services.items()}
+        marked = set(map(parse_data, self._history.current.marked))
+        for name, service in services.items():
+            marked.update(mounts[name][path] for path in marked_paths(service.labels) if path in mounts[name])
+        needs = {name: service.depends_on for name, service in services.items()}
+        return parts_of(needs, {name: sources.values() for name, sources in mounts.items()}, marked)
+
+    def _hindrances(self, part: tuple[str, ...]) -> Iterator[LeftOut]:
+        """Yield each reason for which a part cannot be updated."""
+        left_out = partial(LeftOut, part=part)
+        repeated = self._repeated(part)
+        for name in part:
+            if name in self._request.failed_pulls:
+                yield left_out(service=name, reason=Hindrance.PULL_FAILED)
+            if self._request.retry:
+                continue
+            if name in repeated:
+                yield left_out(service=name, reason=Hindrance.ROLLED_BACK)
+            for switch in (each for each in self._switches(name) if each.is_marked):
+                change = f"would get {switch.new.name} instead of {switch.old.name}"
+                detail = f"the marked path {switch.path} of {name} {change}"
+                yield left_out(service=name, reason=Hindrance.OTHER_SOURCE, detail=detail)
+
+    def _repeated(self, part: Collection[str]) -> set[str]:
+        """Return the services of a part that would be changed to a combination of versions that is held back."""
+        repeated: set[str] = set()
+        for combination in self._history.taken_back:
+            versions = [each for each in combination if each.service in part and each.service in self._wanted]
+            if all(map(self._would_get, versions)):
+                repeated.update(version.service for version in versions)
+        return repeated & self._outdated
+
+    def _changed_network(self, state: ContainerState) -> str:
+        """Return the name of a network of this container that Compose would create anew, or ""."""
+        for network in filter(None, (self._views.networks.named(each.name) for each in state.networks)):
+            labels = network.settings.labels
+            wanted = self._request.networks.get(labels.get(NETWORK_LABEL, ""))
+            is_managed = labels.get(PROJECT_LABEL) == self._history.name and CONFIG_HASH_LABEL in labels
+            if is_managed and wanted and wanted != labels[CONFIG_HASH_LABEL]:
+                return network.settings.name
+        return ""
+
+    def _is_outdated(self, name: str) -> bool:
+        version = version_of(self._deployed[name]) if name in self._deployed else None
+        # Compose's hash has the key of a volume, but not its name.
+        return version is None or not self._would_get(version) or bool(self._switches(name))
+
+    def _switches(self, name: str) -> list[Switch]:
+        if name not in self._deployed or (wanted := self._wanted.get(name)) is None:
+            return []
+        return switches(self._deployed[name], self._sources(wanted), wanted.labels, self._views)
+
+    def _sources(self, service: WantedService) -> dict[str, Data]:
+        return {normalized(path): resolved(parse_data(name), self._views) for path, name in service.mounts.items()}
 
     def _would_get(self, version: Version) -> bool:
-        wanted = self._wanted.get(f"{self._history.name}/{version.service}")
-        if wanted is None or (wanted.hash and version.config_hash not in ("", wanted.hash)):
+        wanted = self._wanted[version.service]
+        if wanted.hash and version.config_hash not in ("", wanted.hash):
             return False
         if sorted(map(self._image_id, wanted.mounted_images)) != list(version.mounted_image_ids):
             return False
@@ -122,43 +218,19 @@ class Upgrade:
         return "" if image is None else image.image_id
 
 
+def _service_of(state: ContainerState) -> str:
+    return (state.config.labels or {}).get(SERVICE_LABEL, "")
+
+
 def _has_label(labels: Mapping[str, str] | None) -> bool:
     return on_failed_update(labels or {}) is not OnFailedUpdate.NONE
 
 
-def _is_meant_to_run(state: ContainerState, now: Now) -> bool:
+def is_meant_to_run(state: ContainerState, now: Now) -> bool:
     """Return whether a container runs or has broken down. In that case the next image may repair it."""
     has_ended_by_itself = state.has_been_started and not state.manually_stopped
     is_missed = has_ended_by_itself and _has_label(state.config.labels)
     return not is_stopped(state) or is_missed or bool(trouble_of(state, now))
-
-
-def _versions(members: Sequence[Member], views: Views) -> dict[str, Version]:
-    states = ((member.service, last_state(member.container_id, views)) for member in members)
-    return {service: version for service, state in states if state and (version := version_of(state))}
-
-
-def _deciding(services: Services, changed: set[str]) -> set[str]:
-    """Return the services by which an update is recognized: the essential ones, unless it changes only others."""
-    essential = services.essential(changed)
-    return essential if essential & changed else changed
-
-
-def taken_back(ending: Sequence[Member], wanted: Sequence[Member], views: Views) -> tuple[Version, ...]:
-    """Return the versions of the update that a rollback takes back; none unless they have had their chance to run."""
-    newer = _versions(ending, views)
-    older = _versions(wanted, views)
-    changed = {service for service, version in newer.items() if older.get(service) != version}
-    deciding = _deciding(Services.of(ending, views), changed)
-    has_run = False
-    for member in ending:
-        if member.service in deciding & changed and (state := last_state(member.container_id, views)):
-            if state.run and not state.has_been_started and state.exit_code not in _BAD_COMMAND_CODES:
-                return ()
-            has_run = has_run or state.run > 0 or (member.hook is not None and member.hook.has_run)
-            if member.hook is not None:
-                newer[member.service] = replace(newer[member.service], hook_images=member.hook.images)
-    return tuple(version for service, version in newer.items() if service in deciding) if has_run else ()
 
 
 class Stage(enum.Enum):
@@ -195,7 +267,7 @@ def progress_of(history: HistoryState, since: int, views: Views, now: Now) -> Up
         wait = f" The rollback waits for the end of {jobs}." if jobs else ""
         return UpgradeProgress(Stage.WAITING, f"The update has failed: {current.failure}.{wait}")
 
-    essential = observe(history.current, views, now)
+    essential = [each for each in observe(history.current, views, now) if each.has_vote]
     if obstacle := _obstacle(history, essential, views, now):
         report = f"{reports.what_runs(history, views)}, and no data went back. The update is not good: {obstacle}"
         return UpgradeProgress(Stage.FAILED, f"{report}. {reports.way_back_advice(history, views)}")

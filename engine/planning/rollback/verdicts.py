@@ -36,6 +36,7 @@ def judge(deployment: Deployment, essential: Sequence[Observation], now: Now, *,
     """
     if deployment.verdict is Verdict.GOOD:
         return Judgement(Verdict.GOOD)
+    essential = [each for each in essential if each.has_vote]
     recent = {each.member.container_id: each.trouble or each.recent_trouble for each in essential}
     if is_ending and any(recent.values()):
         return Judgement(Verdict.FAILED, {key: trouble for key, trouble in recent.items() if trouble})

@@ -276,7 +276,8 @@ async def advice(shop: Shop, version: int, *, retry: bool = False, **others: str
 
 
 async def reason_to_skip(shop: Shop, version: int, **others: Any) -> str:
-    return (await advice(shop, version, **others))["Refusal"]
+    answer = await advice(shop, version, **others)
+    return answer["Refusal"] or answer["Failure"]
 
 
 def test_an_update_is_refused_if_a_trial_snapshot_fails(tell: Any) -> None:
@@ -311,7 +312,7 @@ def test_an_update_is_skipped_as_long_as_it_would_bring_back_what_has_failed(tel
         await ask("POST", f"/images/create?fromImage={shop.app_image}", status=200)
         await shop.up(CRASHING)
         await reports(shop)
-        assert "app, migrate would get the version that was rolled back" in await reason_to_skip(shop, 2)
+        assert "updated: app would get the version that was rolled back" in await reason_to_skip(shop, 2)
         await shop.skip_time(30 * DAY_S)
         assert await reason_to_skip(shop, 3) == await reason_to_skip(shop, 2, retry=True) == ""
         assert await reason_to_skip(shop, 2)
@@ -331,14 +332,15 @@ def test_a_good_update_that_a_person_has_rolled_back_is_skipped(tell: Any) -> No
     tell(story)
 
 
-def test_another_version_of_a_dependency_is_another_update_but_that_of_a_sidecar_is_not(tell: Any) -> None:
+def test_a_version_that_has_failed_is_held_back_whatever_else_is_new(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(GOOD)
         await shop.up(replace(CRASHING, version=3))
         assert "It was rolled back" in (await reports(shop))[0]
         await shop.up(GOOD)
         assert await reason_to_skip(shop, 3, sidecar="1")
-        assert await reason_to_skip(shop, 3, db="1") == ""
+        assert await reason_to_skip(shop, 3, db="1")
+        assert await reason_to_skip(shop, 3, app="4") == ""
 
     tell(story)
 

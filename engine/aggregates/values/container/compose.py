@@ -11,6 +11,7 @@ from engine.lib.gocompat import regexp
 COMPOSE = "com.docker.compose."
 PROJECT_LABEL = COMPOSE + "project"
 SERVICE_LABEL = COMPOSE + "service"
+NETWORK_LABEL = COMPOSE + "network"
 NUMBER_LABEL = COMPOSE + "container-number"
 CONFIG_HASH_LABEL = COMPOSE + "config-hash"
 DEPENDS_ON_LABEL = COMPOSE + "depends_on"

@@ -16,12 +16,14 @@ from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import quiet_at, running_jobs, trigger_of
 from engine.planning.rollback.interruptions import left_down
 from engine.planning.rollback.observations import Now, observe
+from engine.planning.rollback.upgrades import is_meant_to_run
 from engine.planning.rollback.verdicts import deadline_of
 from engine.planning.snapshot import failure_of_restore
 from engine.projections.views import Views
 
 SHOWN_NS = 86_400 * SECOND_NS
 """How long an update that was rolled back is reported, unless a later one is good."""
+SKIPPED_NS_MAX = 86_400 * SECOND_NS
 
 
 def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condition]:
@@ -29,10 +31,7 @@ def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condi
     views = store.views
     now = deployments.now()
     for history in views.deployments:
-        if history.upgrade_failure:
-            cause = f"`docker upgrade` of {history.name} has failed: {history.upgrade_failure.removesuffix('.')}"
-            remedy = "See its output. The next `docker upgrade` that succeeds ends this condition."
-            yield Condition(kind="upgrade", subject=history.name, severity=Severity.WARNING, cause=cause, remedy=remedy)
+        yield from _upgrade(history, store, now)
         # A response is reported once its outcome is known, because a webhook gets only the first cause.
         if not views.containers.of_scope(history.scope) or history.is_responding:
             continue
@@ -43,6 +42,23 @@ def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condi
             yield from _not_rolled_back(history, views, now)
             yield from _slow_jobs(history, views, now)
             yield from _outages(history, views, now)
+
+
+def _upgrade(history: HistoryState, store: StateStore, now: Now) -> Iterator[Condition]:
+    name = history.name
+    last = history.last_upgrade
+    containers = store.views.containers.of_scope(history.scope)
+    meant_to_run = {state.name for state in containers if last.findings.stopped and is_meant_to_run(state, now)}
+    is_skipped = meant_to_run and last.findings.stopped not in meant_to_run
+    if is_skipped and store.steady_clock.now_ns() - last.at > SKIPPED_NS_MAX:
+        cause = f"`docker upgrade` has skipped {name} for over 24 hours, because {last.findings.skipped}"
+        remedy = "Start that container, or take the project down. Until then none of its services is updated."
+    elif history.upgrade_failure:
+        cause = f"`docker upgrade` of {name} has failed: {history.upgrade_failure.removesuffix('.')}"
+        remedy = "See its output. The next `docker upgrade` that succeeds ends this condition."
+    else:
+        return
+    yield Condition(kind="upgrade", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
 def _rolled_back(history: HistoryState, now: Now) -> Iterator[Condition]:

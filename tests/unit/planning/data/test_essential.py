@@ -88,4 +88,5 @@ def test_a_rollback_waits_for_what_it_brings_back_and_for_labelled_services(
 ) -> None:
     comparison = Comparison(put(views, container(), kept(container("old", image_id=image_id))), bytes)
     rollback = Rollback(to=1, wanted=(wanted,), former=(member(),))
-    assert [not comparison.unwatched(rollback, is_automatic=each) for each in (False, True)] == [by_hand, automatic]
+    waits = [not comparison.unwatched(rollback, deployment(2), is_automatic=each) for each in (False, True)]
+    assert waits == [by_hand, automatic]

@@ -1,0 +1,81 @@
+"""A project with several applications, of which one is broken or stopped (docs/guides/updates.md)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import trio
+
+from tests.simulation.machine import Behaviour
+from tests.simulation.undo.shop import COMPOSE, Shop, body_of
+from tests.support.rollback.machine import ComposeFile
+from tests.support.stories.rollbacks import DAY_S, ORDERS, running, tell
+from tests.support.stories.updates import CRASHING, LABEL, reports
+
+__all__ = ["tell"]
+
+pytestmark = pytest.mark.slow
+GOOD = replace(CRASHING, fault="")
+SONARR = "shop-sonarr-1"
+FAILING = Behaviour(after_s=0.01, code=1)
+
+
+async def break_sonarr(shop: Shop, **options: Any) -> None:
+    """Deploy a second labelled application, which needs the service `cache`, and let it fail after its verdict."""
+    labels = {LABEL: "rollback", COMPOSE + "depends_on": "cache:service_started:false"}
+    shop.others = {"shop-cache-1": body_of("cache"), SONARR: body_of("sonarr", labels=labels, **options)}
+    await shop.up(GOOD)
+    await shop.skip_time(300)
+    shop.overrides[SONARR, False] = FAILING
+    shop.end(SONARR, 1)
+    await trio.sleep(5)
+
+
+@pytest.mark.parametrize("restart", ["no", "always"])
+def test_a_broken_application_has_no_vote_and_no_rollback_waits_for_it(tell: Any, restart: str) -> None:
+    async def story(shop: Shop) -> None:
+        await break_sonarr(shop, restart=restart)
+        await shop.up(replace(GOOD, version=3))
+        await shop.skip_time(400)
+        assert set((await shop.verdicts()).values()) == {"good"}
+        assert SONARR in (await shop.conditions("outage"))[0]["Cause"]
+
+        await shop.up(replace(CRASHING, version=4))
+        assert "It was rolled back" in (await reports(shop))[0]
+        assert running(shop) == (3, ORDERS)
+
+    tell(story)
+
+
+def test_a_broken_application_votes_on_a_change_of_its_dependency(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await break_sonarr(shop)
+        shop.others["shop-cache-1"] = body_of("cache", version=2)
+        await shop.up(GOOD)
+        assert "failed" in (await shop.verdicts()).values()
+
+    tell(story)
+
+
+def test_a_project_that_is_skipped_for_a_day_is_a_warning_unless_it_is_down(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+
+        async def warnings_after(seconds: int) -> list[str]:
+            advice = await ask("POST", "/deployments/shop/check", {}, status=200)
+            await ask("POST", "/deployments/shop/report", {"Findings": advice.json["Findings"]}, status=204)
+            await shop.skip_time(seconds)
+            return [each["Cause"] for each in await shop.conditions("upgrade")]
+
+        shop.others[SONARR] = body_of("sonarr", labels={LABEL: "rollback"})
+        await shop.up(ComposeFile())
+        await shop.skip_time(300)
+        await ask("POST", f"/containers/{SONARR}/stop", status=204)
+        assert await warnings_after(DAY_S - 60) == []
+        assert f"for over 24 hours, because {SONARR} was stopped" in (await warnings_after(60))[0]
+        await shop.down()
+        assert await shop.conditions("upgrade") == await warnings_after(2 * DAY_S) == []
+
+    tell(story)
