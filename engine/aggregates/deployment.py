@@ -88,10 +88,14 @@ _NOBODY = Cause(actor="", correlation="")
 
 
 class Activity(enum.Enum):
-    """What a container last did in a deployment: it was to run, it had completed, or it was left stopped."""
+    """What a container last did in a deployment: it was to run, it had completed or failed, or it was left stopped.
+
+    A container that the next update has stopped was to run. FAILED is only recorded when the deployment ends.
+    """
 
     SERVICE = "service"
     JOB = "job"
+    FAILED = "failed"
     STOPPED = "stopped"
 
 
@@ -157,8 +161,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         was_in_trouble: Its service was in trouble just before the deployment began.
         failure: Its trouble, as long as that makes the deployment failed.
         outage: Why it is an error whatever the verdict, until it has been well for long enough. It needs the label.
-        down_since: If the deployment had long been running without it when it ended: the time of its last exit, in ns,
-            or 0 if it had never run.
+        down_since: Only in logs of version 0.5, if the deployment had long been running without it when it ended: the
+            time of its last exit, in ns, or 0 if it had never run.
     """
 
     container_id: ContainerID

@@ -198,7 +198,7 @@ class Reactors:
         self.snapshot_operations = SnapshotOperations(
             store, self._snapshots, drivers.snapshots, drivers.volumes, drivers.meter, drivers.process_table
         )
-        self.deployments = DeploymentHistory(store, settings, self.snapshot_operations, drivers.host.facts().boot_id)
+        self.deployments = DeploymentHistory(store, settings, self.snapshot_operations, drivers.host)
         mounts = NewMounts(store, parts.storage, self.volumes.plugins, drivers.snapshots)
         self.creator = ContainerCreator(
             store, settings, self.images, adjuster, parts.removal_delay, mounts, drivers.plugins

@@ -14,6 +14,7 @@ from engine.aggregates.catalog import CONTAINER, IMPORT
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.aggregates.system import imports
+from engine.aggregates.values.container.track_record import Requester
 from engine.eventlog.backlog import Backlog
 from engine.eventlog.interfaces import EventLog
 from engine.eventlog.pump import Pump
@@ -76,6 +77,10 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
     def env(self, state: ContainerState) -> tuple[str, ...]:
         """Return a container's decrypted environment."""
         return decrypt_strings(self.vault, state.env)
+
+    def requester(self, cause: Cause) -> Requester:
+        """Return what a container records about a request that is made now."""
+        return Requester(actor=cause.actor, correlation=cause.correlation, position=self.log.position)
 
     def newest(self, container_id: str) -> ContainerState:
         """Return the newest state, including uncommitted events, for composing transactions (`Application.newest`)."""

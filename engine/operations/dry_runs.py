@@ -13,8 +13,8 @@ from typing import NamedTuple
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Cause
 from engine.eventlog.store import StateStore
+from engine.planning.actors import is_same_command
 from engine.planning.claims import Claims
-from engine.planning.undo.removals import is_same_command
 from engine.projections.containers import Containers
 
 REMEMBERED_MAX = 16

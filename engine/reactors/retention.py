@@ -17,10 +17,10 @@ from engine.drivers.interfaces.kept import KeptReader
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
+from engine.planning.actors import program_of
 from engine.planning.claims import Claim
 from engine.planning.rollback.targets import ObjectKey
 from engine.planning.undo import keeping, limits
-from engine.planning.undo.actors import program_of
 
 NAME_LENGTH_MAX = 256
 

@@ -15,6 +15,7 @@ import logging
 import shutil
 import traceback
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -62,6 +63,8 @@ START_AGAIN_S = 1.0
 REFUSED_STARTS_MAX = 20
 """The maximal number of successive starts that may fail."""
 CLIENT_PID = 2**22
+client_process: ContextVar[tuple[int, str] | None] = ContextVar("client_process", default=None)
+"""The pid and the trace id of the task's command. By default, a task is a client without traces that never ends."""
 """No process has this pid (PID_MAX_LIMIT), so the engine finds nothing about the client in the real /proc."""
 
 
@@ -280,7 +283,8 @@ class Lives:
         while self._requests is None:
             await self.up.wait()
         path, _, query = path.partition("?")
-        headers = [(b"host", b"localhost"), (b"x-request-id", self._entropy.token(4).hex().encode())]
+        pid, request_id = client_process.get() or (CLIENT_PID, self._entropy.token(4).hex())
+        headers = [(b"host", b"localhost"), (b"x-request-id", request_id.encode())]
         payload = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         if payload:
             headers += [(b"content-type", b"application/json"), (b"content-length", str(len(payload)).encode())]
@@ -293,7 +297,7 @@ class Lives:
             "raw_path": path.encode(),
             "query_string": query.encode(),
             "headers": headers,
-            "state": {"peer": Peer(uid=0, gid=0, pid=CLIENT_PID)},
+            "state": {"peer": Peer(uid=0, gid=0, pid=pid)},
         }
         request = _Request(scope, payload)
         assert self._requests is not None

@@ -18,6 +18,7 @@ from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.track_record import Requester
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
@@ -64,6 +65,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     """False when the container has no volumes that must be filled from the image."""
     earlier: EarlierRuns | None = None
     """Set if the container is imported from Docker."""
+    by: Requester | None = None
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):
@@ -194,6 +196,7 @@ class StopContainer(ContainerCommand, frozen=True, kw_only=True):
     shutdown: bool = False
     after: tuple[str, ...] = ()
     resumes: bool = False
+    by: Requester | None = None
 
 
 class ReportStopOverdue(ContainerCommand, frozen=True, kw_only=True):
@@ -215,6 +218,7 @@ class RestartContainer(ContainerCommand, frozen=True, kw_only=True):
 class KillContainer(ContainerCommand, frozen=True, kw_only=True):
     at: int
     signal: int
+    by: Requester | None = None
 
 
 class PauseContainer(ContainerCommand, frozen=True, kw_only=True):
@@ -425,6 +429,7 @@ class DisconnectContainer(ContainerCommand, frozen=True, kw_only=True):
     at: int
     network_id: str
     name: str = ""
+    by: Requester | None = None
 
 
 class ReportDisconnected(ContainerCommand, frozen=True, kw_only=True):

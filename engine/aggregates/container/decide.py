@@ -159,6 +159,7 @@ def _stop(state: ContainerState, command: c.StopContainer) -> Events:
         shutdown=command.shutdown,
         after=command.after,
         resumes=command.resumes,
+        by=command.by,
     )
     if state.status is Status.RESTARTING:
         return (request, e.ContainerStopped(at=command.at))
@@ -185,7 +186,7 @@ def _kill(state: ContainerState, command: c.KillContainer) -> Events:
         _conflict(f"container {state.container_id} is not running")
     by_user = command.signal in (SIGKILL, _stop_signal(state))
     request = e.ContainerKillRequested(
-        at=command.at, signal=command.signal, ends=command.signal == SIGKILL, by_user=by_user
+        at=command.at, signal=command.signal, ends=command.signal == SIGKILL, by_user=by_user, by=command.by
     )
     if state.status is Status.RESTARTING:
         if not by_user:
@@ -339,7 +340,8 @@ def _disconnect(state: ContainerState, command: c.DisconnectContainer) -> Events
     if state.status in ALIVE and is_joined:
         return (e.ContainerDisconnectRequested(at=command.at, network_id=command.network_id),)
     network_id = request.network_id or command.network_id
-    return (e.ContainerDisconnected(network_id=network_id, name="" if request.network_id else request.name),)
+    name = "" if request.network_id else request.name
+    return (e.ContainerDisconnected(network_id=network_id, name=name, by=command.by),)
 
 
 def _is_attachment_to(attachment: NetworkAttachment, network_id: str, name: str) -> bool:

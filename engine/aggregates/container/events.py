@@ -18,7 +18,7 @@ from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
-from engine.aggregates.values.container.track_record import TrackRecord
+from engine.aggregates.values.container.track_record import Requester, TrackRecord
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ImageID
@@ -72,6 +72,7 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     """Set if the container is imported, or if `docker undo` restores it and its stream begins anew. `at` is then the
     original time.
     """
+    by: Requester | None = None
 
 
 class ContainerExitRestored(Event, frozen=True, kw_only=True):
@@ -187,6 +188,7 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
     after: tuple[str, ...] = ()
     unhealthy_restart: int = 0
     resumes: bool = False
+    by: Requester | None = None
 
 
 class ContainerKillRequested(Event, frozen=True, kw_only=True):
@@ -204,6 +206,7 @@ class ContainerKillRequested(Event, frozen=True, kw_only=True):
     by_user: bool = False
     removes: bool = False
     """The signal is the first step of a forced removal."""
+    by: Requester | None = None
     used_bytes: int = 0
     """The size of the container's files, if the engine kills it for exceeding `--storage-opt size`."""
     cgroups_max: int = 0
@@ -479,6 +482,7 @@ class ContainerDisconnected(Event, frozen=True, kw_only=True):
     network_id: str
     name: str = ""
     """Set for a network that the container knew only by name."""
+    by: Requester | None = None
 
 
 class ContainerPortsMoved(Event, frozen=True, kw_only=True):

@@ -414,6 +414,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
 
 
 def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState:
+    state = replace(state, track_record=TrackRecord(created_by=event.by))
     return replace(
         state if event.earlier is None else _with_earlier_runs(state, event.earlier),
         name=event.name,
@@ -480,11 +481,12 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
         unhealthy=event.unhealthy_restart > 0,
         at=event.at,
     )
+    record = replace(state.track_record, stopped_by=event.by or state.track_record.stopped_by)
     return replace(
         state,
         stop=intent,
         resumes=event.resumes,
-        track_record=state.track_record if state.alive else state.track_record.relieved(event.at),
+        track_record=record if state.alive else record.relieved(event.at),
         manually_stopped=state.manually_stopped if event.shutdown or event.timed_out else not event.restart,
         has_timed_out=state.has_timed_out or event.timed_out,
         unhealthy_restarts=event.unhealthy_restart or state.unhealthy_restarts,
@@ -496,9 +498,10 @@ def _kill_requested(state: ContainerState, event: e.ContainerKillRequested) -> C
     is_stopped_by_engine = state.stop is not None and (
         state.stop.shutdown or state.stop.unhealthy or state.has_timed_out
     )
+    record = replace(state.track_record, stopped_by=event.by or state.track_record.stopped_by)
     return replace(
         state,
-        track_record=state.track_record.relieved(event.at) if ends_restarts else state.track_record,
+        track_record=record.relieved(event.at) if ends_restarts else record,
         resumes=state.resumes and not event.by_user,
         kill_signal=event.signal if event.ends else state.kill_signal,
         manually_stopped=state.manually_stopped or event.by_user or (event.ends and not is_stopped_by_engine),
@@ -551,6 +554,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         egress=(),
         client_start_at=state.client_start_at if by_policy else event.at,
         is_egress_revised=False,
+        track_record=replace(state.track_record, stopped_by=None, disconnected_by=None),
     )
     if by_policy:
         return state
@@ -663,6 +667,7 @@ def _disconnected(state: ContainerState, event: e.ContainerDisconnected) -> Cont
         last_addresses=tuple(pair for pair in state.last_addresses if pair[0] != event.network_id),
         ports=() if state.port_endpoint in endpoint_ids else state.ports,
         disconnecting=tuple(network_id for network_id in state.disconnecting if network_id != event.network_id),
+        track_record=state.track_record if state.alive else replace(state.track_record, disconnected_by=event.by),
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from engine.aggregates.kept import KeptState
 from engine.api.serializers.times import rfc3339_nano
 from engine.operations.undo.requests import Outcome
-from engine.planning.undo.actors import program_of, user_of
+from engine.planning.actors import program_of, user_of
 from engine.planning.undo.limits import Sizes, sizes_of
 from engine.planning.undo.removals import Removal
 from engine.projections.views import Views

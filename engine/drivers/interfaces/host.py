@@ -71,6 +71,10 @@ class Host(Protocol):
         """Return how many more files and connections the engine may open. Works without a free descriptor."""
         ...
 
+    def has_process(self, pid: int) -> bool:
+        """Return whether a process with this id exists."""
+        ...
+
     def has_room(self, path: str) -> bool:
         """Return whether the local file system of a path has space and inodes for a few small files."""
         ...

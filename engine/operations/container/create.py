@@ -205,7 +205,7 @@ class ContainerCreator:
 
             async def append_as(name: str) -> None:
                 commands = (
-                    *transactions.create(replace(command, name=name)),
+                    *transactions.create(replace(command, name=name, by=self._store.requester(cause))),
                     *ids.first_lease(self._settings, command),
                 )
                 await self._store.log.execute(*encrypted_volumes, *commands, cause=cause)

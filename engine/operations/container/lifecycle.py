@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 import trio
 
@@ -32,7 +31,6 @@ from engine.planning.container.create import checked_name
 from engine.planning.container.start_order import DependencyGraph, stopped_before
 from engine.planning.container.status import is_stopped
 from engine.planning.undo import keeping
-from engine.planning.undo.removals import is_same_command
 from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.container.start_stop import (
     StopOptions,
@@ -55,11 +53,6 @@ WAITERS_HEAD_START_S = 0.01
 NEW_NAME_REFUSED = "Error when allocating new name: "
 
 
-class _Stop(NamedTuple):
-    run: int
-    cause: Cause
-
-
 class ContainerOperations:
     """The life cycle of containers. Methods raise Rejected, and DriverError if the log cannot be written."""
 
@@ -78,7 +71,6 @@ class ContainerOperations:
         self._deployments = deployments
         self._retention = retention
         self._mounts = mounts
-        self._stops: dict[ContainerID, _Stop] = {}
         """The last stop of each container by a client. Compose stops a container before it removes it."""
 
     def find(self, reference: str) -> ContainerState:
@@ -176,7 +168,6 @@ class ContainerOperations:
         async def request(settled: ContainerState) -> None:
             default_s = self._settings.config.default_stop_timeout_s
             await request_stop(self._store, settled, cause, default_timeout_s=default_s, options=options)
-            self._note_stop(settled, cause)
 
         await self._deployments.before_change(state.scope, cause)
         return await self._when_settled(state.container_id, request)
@@ -242,25 +233,15 @@ class ContainerOperations:
         """Send a signal. After SIGKILL, wait for the exit."""
 
         async def request(settled: ContainerState) -> None:
-            command = c.KillContainer(container_id=settled.container_id, at=self._store.clock.now_ns(), signal=signal)
-            await self._store.log.execute(command, cause=cause)
-            self._note_stop(settled, cause)
+            store = self._store
+            command = c.KillContainer(
+                container_id=settled.container_id, at=store.clock.now_ns(), signal=signal, by=store.requester(cause)
+            )
+            await store.log.execute(command, cause=cause)
 
         state = await self._when_settled(state.container_id, request)
         if signal == SIGKILL:
             await self._wait_for_exit(state, "")
-
-    def _note_stop(self, state: ContainerState, cause: Cause) -> None:
-        containers = self._store.views.containers
-        if len(self._stops) > 2 * len(containers):
-            self._stops = {key: stop for key, stop in self._stops.items() if containers.get(key) is not None}
-        self._stops[state.container_id] = _Stop(state.run, cause)
-
-    def _was_stopped_by(self, state: ContainerState, cause: Cause) -> bool:
-        """Return whether the container's last run was ended by the command to which this request belongs."""
-        stop = self._stops.get(state.container_id)
-        pause_ns = self._store.clock.now_ns() - state.finished_at
-        return stop is not None and stop.run == state.run and is_same_command(stop.cause, cause, pause_ns)
 
     async def _wait_for_exit(self, state: ContainerState, error_prefix: str) -> None:
         """Wait for the end of the state's run. Raises Rejected if its process outlives SIGKILL."""
@@ -401,11 +382,9 @@ class ContainerOperations:
                 volumes=volumes,
                 overrides_protection=prune_check is not None,
             )
-            was_stopped = self._was_stopped_by(settled, cause)
-            kept = keeping.container(terms, settled, store.views.networks, was_stopped=was_stopped)
+            kept = keeping.container(terms, settled, store.views.networks, store.requester(cause))
             pruned = self._deployments.prune_commands(settled) if prune_check else ()
             await store.log.execute(*kept, command, *pruned, cause=cause, check=prune_check)
-            self._stops.pop(container_id, None)
 
         if not store.newest(container_id).removes_itself:
             await self._when_settled(container_id, request, pauses=True)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import DEPLOYMENT
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Cause
+from engine.aggregates.decider import Cause, Command
 from engine.aggregates.deployment import (
     ROLLBACK_ACTOR,
     BeginDeployment,
@@ -37,6 +37,7 @@ from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.values.volume.folders import Folder, overlap, parse_data
 from engine.aggregates.volume import VolumeState
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S
+from engine.drivers.interfaces.host import Host
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
@@ -44,9 +45,10 @@ from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.timeline import Timeline
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
+from engine.planning.actors import CLIENT_PAUSE_NS_MAX, is_same_command, local_pid, program_of
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.rollback.automatic import intervention
-from engine.planning.rollback.choice import with_downtime
+from engine.planning.rollback.choice import as_it_ends
 from engine.planning.rollback.essential import Comparison
 from engine.planning.rollback.members import (
     adopted,
@@ -63,7 +65,6 @@ from engine.planning.rollback.targets import best, drops, next_lineage, predeces
 from engine.planning.rollback.unmarked import UnmarkedMount, unmarked_mounts, wants_data
 from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
 from engine.planning.snapshot import marked_sources, sources_of
-from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX, is_same_command
 from engine.reactors.settings import LiveSettings
 
 logger = logging.getLogger("ishmael.deployments")
@@ -74,11 +75,12 @@ RETRY_NS = 60 * SECOND_NS
 class DeploymentHistory:
     """The deployments of all scopes. Methods raise Rejected and DriverError."""
 
-    def __init__(self, store: StateStore, settings: LiveSettings, snapshots: SnapshotOperations, boot_id: str) -> None:
+    def __init__(self, store: StateStore, settings: LiveSettings, snapshots: SnapshotOperations, host: Host) -> None:
         self._store = store
         self._settings = settings
         self._snapshots = snapshots
-        self.boot_id = boot_id
+        self._host = host
+        self.boot_id = host.facts().boot_id
         self.locks = KeyedLocks()
         """A lock for each scope. Held from reading a history until its change is in the log."""
         self._retry_at: dict[str, int] = {}
@@ -89,6 +91,8 @@ class DeploymentHistory:
         self._identified: dict[str, set[tuple[ContainerID, int]]] = {}
         """By scope, the containers and the times of the starts whose marked folders are recorded."""
         self._beginning: set[str] = set()
+        self._last_clients: dict[str, str] = {}
+        """By scope, the actor of the last request that has changed a container."""
 
     def state(self, scope: str) -> HistoryState:
         return self._store.log.newest(DEPLOYMENT, scope)
@@ -107,7 +111,18 @@ class DeploymentHistory:
             timeout_ns=(config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S) * SECOND_NS,
             boot_id=self.boot_id,
             engine_started_at=self.timeline.origin,
+            has_update_ended=self._has_update_ended,
         )
+
+    def _has_update_ended(self, history: HistoryState) -> bool:
+        actor = history.attempted.current.by.actor
+        pid = local_pid(actor) if program_of(actor) == "docker-compose" else None
+        return pid is not None and self._last_clients.get(history.scope) == actor and not self._host.has_process(pid)
+
+    def _note_client(self, scope: str, cause: Cause) -> None:
+        deployments = self._store.views.deployments
+        self._last_clients = {key: actor for key, actor in self._last_clients.items() if deployments.get(key)}
+        self._last_clients[scope] = cause.actor
 
     @property
     def comparison(self) -> Comparison:
@@ -135,6 +150,7 @@ class DeploymentHistory:
     async def before_change(self, scope: str, cause: Cause) -> None:
         """Prepare for the creation, the stop or the removal of a container. Only a rollback in progress refuses it."""
         if cause.actor != ROLLBACK_ACTOR and (scope.startswith("project/") or self._store.views.deployments.get(scope)):
+            self._note_client(scope, cause)
             await self.observe(scope, cause)
             check_idle(self.state(scope))
 
@@ -174,6 +190,7 @@ class DeploymentHistory:
         own = one_off_scope(state.config.labels) or state.scope
         service = hooked_service(state.config.labels)
         if self.is_tracked(state) or (service and any(map(self.is_tracked, self._containers(own)))):
+            self._note_client(own, cause)
             async with self.locks.hold(own):
                 check_idle(self.state(own))
                 await self._adopt(own)
@@ -276,18 +293,23 @@ class DeploymentHistory:
         async with self._before_update(scope, new, cause):
             volumes = await self._snapshots.existing(marked, required=new.marked)
         missing = tuple(sorted({each.name for each in marked} - {each.name for each in volumes}))
+        ending = [as_it_ends(history, store.views, self.now())] if history.deployments else []
+
+        def begin(snapshots: tuple[str, ...] = ()) -> list[Command]:
+            deployment = replace(new, began_at=store.clock.now_ns())
+            return [
+                *(ReportMembers(scope=scope, members=each.members) for each in ending),
+                BeginDeployment(scope=scope, deployment=deployment, snapshots=snapshots, missing=missing),
+            ]
+
         if not volumes:
-            await store.log.execute(BeginDeployment(scope=scope, deployment=new, missing=missing), cause=cause)
+            await store.log.execute(*begin(), cause=cause)
             return
         name = self._snapshots.new_name(f"deployment-{history.current.number}-", [each.name for each in volumes])
         references = tuple(f"{volume.name}@{name}" for volume in volumes)
-
-        def begin() -> tuple[BeginDeployment]:
-            deployment = replace(new, began_at=store.clock.now_ns())
-            return (BeginDeployment(scope=scope, deployment=deployment, snapshots=references, missing=missing),)
-
+        terms = SnapshotTerms(keep_for_ns=0, commands=partial(begin, references))
         async with self._before_update(scope, new, cause):
-            await self._snapshots.create(volumes, name, Progress(), cause, SnapshotTerms(keep_for_ns=0, commands=begin))
+            await self._snapshots.create(volumes, name, Progress(), cause, terms)
 
     def _next_deployment(self, history: HistoryState, members: tuple[Member, ...], cause: Cause) -> Deployment:
         new = Deployment(
@@ -382,8 +404,6 @@ class DeploymentHistory:
         members = tuple(with_hook_outcome(member, store.views, store.clock.now_ns()) for member in members)
         current = replace(history.current, members=members)
         now = self.now()
-        if is_ending:
-            current = with_downtime(current, containers, store.views, now)
 
         essential = observe(current, store.views, now)
         verdict, failures = judge(current, essential, now, is_ending=is_ending)
@@ -448,7 +468,7 @@ class DeploymentHistory:
             await self.check_folders(current.members, remedy)
             for member in current.members:
                 for name in member.volumes.keys() & member.marked:
-                    if (volume := views.volumes.get(name)) is None or volume.created_at > member.volumes[name]:
+                    if (volume := views.volumes.get(name)) is None or volume.created_at != member.volumes[name]:
                         raise Rejected(Reason.CONFLICT, f"the volume {name} of {member.name} was removed; {remedy}")
             return await self._snapshots.existing(data_of(current, (), views), required=current.marked)
         return []

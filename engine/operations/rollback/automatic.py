@@ -8,12 +8,16 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import AUTOMATIC_ACTOR, RespondToUpdate, Response
+from engine.aggregates.deployment import AUTOMATIC_ACTOR, RespondToUpdate, Response, Verdict
 from engine.eventlog.store import StateStore
+from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.rollback.requests import RollbackOperations, RollbackOptions
 from engine.planning.rollback.automatic import WayBack, decide_rollback, quiet_at, trigger_of
+
+POLL_NS = SECOND_NS
+"""How often to look whether the client of a failed update has ended, which makes no event."""
 
 
 class AutomaticRollback:
@@ -47,7 +51,8 @@ class AutomaticRollback:
         now = self._history.now()
         due_at = quiet_at(history, store.views, now) if history.awaits_response else None
         if due_at is None or now.at < due_at:
-            return due_at
+            is_failed = history.current.verdict is Verdict.FAILED
+            return due_at and min(due_at, now.at + POLL_NS) if is_failed else due_at
         trigger = trigger_of(history, store.views)
         failure = trigger.failure if trigger else history.current.failure
         response = Response(number=history.current.number, at=store.clock.now_ns(), failure=failure)

@@ -42,7 +42,7 @@ from engine.operations.undo.requests import UndoOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
-from engine.planning.rollback.choice import as_it_ended, candidates_of, choose_target, rollback_to, with_downtime
+from engine.planning.rollback.choice import as_it_ends, candidates_of, choose_target, rollback_to, with_starts
 from engine.planning.rollback.held_versions import held_back
 from engine.planning.rollback.members import data_of, deployed_state
 from engine.planning.rollback.observations import trouble_of
@@ -227,7 +227,9 @@ class RollbackOperations:
         """Rehearse a rollback without a change. `role` is the one container that goes back, or "" for all."""
         store = self._store
         present = self._store.views.containers.of_scope(history.scope)
-        target = as_it_ended(target, present, store.views, self._history.now())
+        if not target.ended_at:
+            target = as_it_ends(self._history.state(history.scope), store.views, self._history.now(), is_target=True)
+        target = with_starts(target, present, store.views)
         with prefixed(f"cannot roll back to deployment {target.number}: "):
             rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
             is_automatic = cause.actor == AUTOMATIC_ACTOR
@@ -281,7 +283,7 @@ class RollbackOperations:
                 present = store.views.containers.of_scope(scope)
                 if _revision(history, present) != plan.outcome.revision:
                     raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
-                ending = with_downtime(history.current, present, store.views, self._history.now())
+                ending = as_it_ends(history, store.views, self._history.now())
                 await store.log.execute(
                     ReportMembers(scope=scope, members=ending.members),
                     *also,

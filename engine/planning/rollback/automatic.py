@@ -26,7 +26,7 @@ from engine.planning.snapshot import blocks_restore, writes_to
 from engine.projections.views import Views
 
 QUIET_NS = 10 * SECOND_NS
-"""How long clients must have left a project alone, so that the command that updates it has ended."""
+"""How long clients must have left a project alone, unless the command that updates it is known to have ended."""
 TARGET_AGE_NS_MAX = 3600 * SECOND_NS
 
 
@@ -98,7 +98,7 @@ def quiet_at(history: HistoryState, views: Views, now: Now) -> int | None:
             stamps.append(record.at)
         if member.hook:
             stamps += (member.hook.started_at, member.hook.ended_at)
-    return max(map(now.moment_of, stamps)) + QUIET_NS
+    return max(map(now.moment_of, stamps)) + (0 if now.has_update_ended(history) else QUIET_NS)
 
 
 def trigger_of(history: HistoryState, views: Views) -> Trigger | None:

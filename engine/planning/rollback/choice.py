@@ -12,12 +12,11 @@ from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
 from engine.aggregates.values.volume.folders import Volume
 from engine.lib.errors import Reason, Rejected
-from engine.planning.container.status import is_stopped
+from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.rollback.essential import Services
-from engine.planning.rollback.interruptions import was_stopped_for_dependency
+from engine.planning.rollback.interruptions import Stops
 from engine.planning.rollback.members import last_state, member_of, revised
 from engine.planning.rollback.observations import Now
-from engine.planning.rollback.steps import must_run
 from engine.planning.rollback.targets import best, predecessors
 from engine.planning.snapshot import sources_of
 from engine.projections.views import Views
@@ -71,61 +70,80 @@ def _with_older_container(
     return [each for each in candidates if any(m.role == role and first[m.container_id] < newest for m in each.members)]
 
 
-def with_downtime(deployment: Deployment, present: Sequence[ContainerState], views: Views, now: Now) -> Deployment:
-    """Return a deployment with `Member.down_since` for the services that it has long run without, if still down.
+def as_it_ends(history: HistoryState, views: Views, now: Now, *, is_target: bool = False) -> Deployment:
+    """Return the current deployment with the last `Activity` of each member, to be recorded when it ends.
 
-    The result must be recorded when the deployment ends. A container only has the times of its last run, so once the
-    other members have been started again, nothing shows how long they had run.
+    A container that the next update has stopped was still to run. So was one that a command has stopped together with
+    one that it has removed or that is replaced, as in `compose down`, or in `compose stop` before `compose up`.
+    With `is_target`, a rollback goes to this deployment itself. If it is intact, that takes back the last stop.
     """
-    states = {key: state for key in deployment.container_ids if (state := last_state(key, views))}
-    successors = (state for state in present if state.container_id not in states)
-    update_at = now.moment_of(deployment.ended_at) or now.at
-    update_at = min([update_at, *(now.moment_of(state.created_at) for state in successors)])
-    ran_until = max((_ran_until(state, update_at, now) for state in states.values()), default=0)
+    current = history.current
+    states = {key: state for key in current.container_ids if (state := last_state(key, views))}
+    present = views.containers.of_scope(history.scope)
+    replaced = {state.roles[0] for state in present if state.container_id not in states}
 
-    def down_since(member: Member) -> int | None:
+    def has_made_way(member: Member) -> bool:
+        record = views.kept.of_container(member.container_id)
+        return member.role in replaced or (record is not None and record.removed.was_running)
+
+    stops = Stops(history, views, now)
+    own = {
+        member.container_id: stop for member in current.members if (stop := stops.of(states.get(member.container_id)))
+    }
+    for_update = [own[each.container_id] for each in current.members if each.container_id in own and has_made_way(each)]
+    for_update += filter(stops.is_for_an_update, own.values())
+    if is_target and not replaced:
+        for_update += sorted(own.values(), key=lambda stop: stop.by.position)[-1:]
+
+    def activity_of(member: Member) -> Activity:
         state = states.get(member.container_id)
-        if state is None or not is_stopped(state) or not must_run(member, state):
-            return None
-        is_long_ago = now.moment_of(state.finished_at) + now.observation_ns < ran_until
-        return state.finished_at if is_long_ago or member.down_since == state.finished_at else None
+        if state is None or not is_stopped(state) or (member.is_labelled and member.activity is Activity.SERVICE):
+            return member.activity
+        if state.has_been_started and not (state.was_interrupted or state.manually_stopped):
+            return Activity.JOB if has_completed(state) else Activity.FAILED
+        stop = own.get(member.container_id)
+        is_for_update = has_made_way(member) or (stop is not None and any(map(stop.belongs_with, for_update)))
+        was_running = state.has_been_started and member.activity is not Activity.STOPPED
+        return Activity.SERVICE if was_running and is_for_update else Activity.STOPPED
 
-    return replace(deployment, members=tuple(replace(each, down_since=down_since(each)) for each in deployment.members))
+    return replace(current, members=tuple(replace(each, activity=activity_of(each)) for each in current.members))
 
 
-def as_it_ended(target: Deployment, present: Sequence[ContainerState], views: Views, now: Now) -> Deployment:
-    """Return the target, in which the containers that it had long been running without count as left stopped.
+def with_starts(target: Deployment, present: Sequence[ContainerState], views: Views) -> Deployment:
+    """Return a deployment that has ended, in which only the members that a rollback starts are services.
 
-    An example is the job of an inactive profile that failed last week: started again, it would overwrite the data.
-    Members that are labelled, updated or needed by others stay as they are, and so does the cause of a failed verdict.
+    Those are the ones that were to run, the stopped ones that have been started since, and what they all depend on.
+    A job that has failed, such as an import in an inactive profile, could overwrite the data if it ran again.
     """
-    target = with_downtime(target, present, views, now)
-    states = {key: state for key in target.container_ids if (state := last_state(key, views))}
-    replaced = {state.roles[0]: state for state in present if state.container_id not in states}
+    up = {state.roles[0] for state in present if not is_stopped(state)}
 
-    def was_down(member: Member) -> bool:
-        state = states[member.container_id]
-        successor = replaced.get(member.role)
-        is_updated = successor is not None and (successor.run > 0 or state.manually_stopped)
-        if member.is_labelled or member.failure or is_updated or was_stopped_for_dependency(state, views, now):
-            return False
-        return member.down_since is not None
+    def is_started(member: Member) -> bool:
+        if member.activity is Activity.SERVICE:
+            return not _was_long_down(member, present, views)
+        is_alone = len(target.services) == 1 and member.activity is not Activity.JOB
+        return is_alone or (member.activity is Activity.STOPPED and member.role in up)
 
-    known = (member for member in target.members if member.container_id in states)
-    services = [member for member in known if must_run(member, states[member.container_id])]
-    dependencies = Services.of(target.members, views)
-    running = (member.service for member in services if not was_down(member))
-    needed = dependencies.with_dependencies(running)
-    idle = [member for member in services if member.service not in needed]
-    members = (replace(member, activity=Activity.STOPPED) if member in idle else member for member in target.members)
+    started = [member for member in target.members if is_started(member)]
+    services = Services.of(target.members, views)
+    needed = services.with_dependencies(other for each in started for other in services.needs.get(each.service, ()))
+
+    def activity_of(member: Member) -> Activity:
+        if member.activity is Activity.JOB:
+            return Activity.JOB
+        return Activity.SERVICE if member in started or member.service in needed else Activity.STOPPED
+
+    members = (replace(member, activity=activity_of(member), down_since=None) for member in target.members)
     return replace(target, members=tuple(members))
 
 
-def _ran_until(state: ContainerState, limit: int, now: Now) -> int:
-    """Return the last moment up to `limit` at which a container is known to have run, or 0."""
-    if now.moment_of(state.start_requested_at) >= limit:
-        return 0
-    return limit if state.alive else min(limit, now.moment_of(state.finished_at))
+def _was_long_down(member: Member, present: Sequence[ContainerState], views: Views) -> bool:
+    """Return whether version 0.5 has recorded the member as down, and would have left it so."""
+    state = None if member.down_since is None else last_state(member.container_id, views)
+    if state is None or state.finished_at != member.down_since or not is_stopped(state):
+        return False
+    successors = (each for each in present if each.roles[0] == member.role and each is not state)
+    is_updated = any(each.run or state.manually_stopped for each in successors)
+    return not (member.is_labelled or member.failure or is_updated)
 
 
 def rollback_to(

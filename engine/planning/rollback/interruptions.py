@@ -1,97 +1,107 @@
-"""Finds the services that an update has stopped or replaced, and that nobody is going to start. Pure."""
+"""Tells an update's stops from a person's, by the recorded requests, and finds what an update has left down. Pure."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, HistoryState, Verdict
-from engine.aggregates.values.container.compose import project_of, restarts_with, service_of
+from engine.aggregates.deployment import HistoryState
 from engine.aggregates.values.container.dependencies import Readiness
 from engine.aggregates.values.container.health import HealthStatus
-from engine.lib.clock import SECOND_NS
+from engine.aggregates.values.container.track_record import Requester
+from engine.planning.actors import is_same_command, local_pid
 from engine.planning.container.start_order import DependencyGraph
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.automatic import QUIET_NS, quiet_at
-from engine.planning.rollback.members import last_state
+from engine.planning.rollback.members import with_removed
 from engine.planning.rollback.observations import Now, observe
 from engine.projections.views import Views
 
-_STOPS_NS = 2 * QUIET_NS
-"""How long Compose may take to stop the other dependents of a service. By default, each may need ten seconds."""
+
+class Step(NamedTuple):
+    """A request that has stopped, created or disconnected a container, and the moment at which that was done."""
+
+    state: ContainerState
+    by: Requester
+    at: int
+
+    def belongs_with(self, other: Step) -> bool:
+        """Return whether one command has made both. Two local processes are two commands, even with one trace id."""
+        pids = {local_pid(self.by.actor), local_pid(other.by.actor)} - {None}
+        return len(pids) < 2 and is_same_command(self.by, other.by, abs(self.at - other.at))
+
+
+class Stops:
+    """The stops of a project's containers, with the other requests of the commands that have made them.
+
+    Attributes:
+        states: The project's containers, including the removed ones that undo keeps.
+    """
+
+    def __init__(self, history: HistoryState, views: Views, now: Now) -> None:
+        self.states = with_removed(history.scope, views)
+        self._now = now
+        self._deployed = {key for deployment in history.deployments for key in deployment.container_ids}
+        self._changes = []
+        for state in self.states:
+            if by := state.track_record.created_by:
+                self._changes.append(Step(state, by, now.moment_of(state.created_at)))
+            if by := state.track_record.disconnected_by:
+                self._changes.append(Step(state, by, now.moment_of(state.finished_at)))
+
+    def of(self, state: ContainerState | None) -> Step | None:
+        """Return the request that has ended a container's last run, if one has."""
+        if state is None or not state.manually_stopped or state.track_record.stopped_by is None:
+            return None
+        return Step(state, state.track_record.stopped_by, self._now.moment_of(state.finished_at))
+
+    def is_for_an_update(self, stop: Step) -> bool:
+        """Return whether the command of a stop was replacing containers or networks.
+
+        Ctrl-C in an attached `compose up` was not: its command had made all its changes, and had started them.
+        """
+
+        def is_reason(change: Step) -> bool:
+            container_id = change.state.container_id
+            is_successor = change.state.roles[0] == stop.state.roles[0] and container_id != stop.state.container_id
+            return change.by.position > stop.by.position or is_successor or container_id not in self._deployed
+
+        return any(is_reason(change) and change.belongs_with(stop) for change in self._changes)
+
+
+def interrupted(history: HistoryState, views: Views, now: Now) -> list[ContainerState]:
+    """Return the containers that an update has stopped or replaced and not started, unless a person's stop followed."""
+    present = views.containers.of_scope(history.scope)
+    down = [state for state in present if is_stopped(state) and (state.manually_stopped or not state.has_been_started)]
+    if not down:
+        return []
+    stops = Stops(history, views, now)
+    by_people = (stop for stop in map(stops.of, down) if stop and not stops.is_for_an_update(stop))
+    since = max((stop.by.position for stop in by_people), default=0)
+    last_in_role = {state.roles[0]: state for state in stops.states if state.has_been_started}
+    found = {}
+    for state in down:
+        stop = stops.of(last_in_role.get(state.roles[0]))
+        if stop and stop.by.position > since and stops.is_for_an_update(stop):
+            found[state.roles[0]] = state
+    return list(found.values())
 
 
 def left_down(history: HistoryState, views: Views, now: Now) -> list[ContainerState]:
-    """Return the replacements and their stopped dependents that are not started although their client has gone.
+    """Return the `interrupted` containers once their client has gone, and an automatic rollback has had its turn.
 
-    The engine cannot see a client that only polls. It has gone if it has done nothing for twice `QUIET_NS`, so that an
-    automatic rollback comes first, and has nothing to wait for.
+    Unless its process has ended, the engine cannot see that a client has gone, because it may only poll. It then counts
+    as gone if it is quiet and has nothing to wait for.
     """
-    containers = views.containers.of_scope(history.scope)
-    unstarted = [state for state in containers if not state.has_been_started and is_stopped(state)]
-    is_good = history.current.verdict is Verdict.GOOD
-    dependents = [] if is_good else [state for state in containers if was_stopped_for_dependency(state, views, now)]
-    if not (unstarted or dependents) or history.rollback:
-        return []
-    if now.at - QUIET_NS < (quiet_at(history.attempted, views, now) or now.at):
+    states = [] if history.rollback else interrupted(history, views, now)
+    if not states or now.at - QUIET_NS < (quiet_at(history.attempted, views, now) or now.at):
         return []
     hooks = (views.containers.get(member.hook.container_id) for member in history.current.members if member.hook)
-    if not all(map(is_stopped, filter(None, hooks))) or any(
-        each.busy_since for each in observe(history.current, views, now)
-    ):
+    is_busy = any(each.busy_since for each in observe(history.current, views, now))
+    if is_busy or not all(map(is_stopped, filter(None, hooks))):
         return []
-    graph = DependencyGraph(containers)
-    replacements = [state for state in unstarted if has_replaced(state, history, views, now)]
-    return [state for state in (*replacements, *dependents) if not _may_be_awaited(state, graph, now)]
-
-
-def is_interrupted(history: HistoryState, views: Views, now: Now) -> bool:
-    """Return whether an update has left a replacement unstarted, and no client has stopped anything since."""
-    containers = views.containers.of_scope(history.scope)
-    unstarted = [state for state in containers if not state.has_been_started]
-    if not any(has_replaced(state, history, views, now) for state in unstarted):
-        return False
-    ended_at = max(now.moment_of(state.created_at) for state in unstarted) + _STOPS_NS
-    replaced = {state.roles[0] for state in unstarted}
-    stopped = (state for state in containers if state.manually_stopped and state.roles[0] not in replaced)
-    return all(now.moment_of(state.finished_at) <= ended_at for state in stopped)
-
-
-def was_stopped_for_dependency(state: ContainerState, views: Views, now: Now) -> bool:
-    """Return whether it was Compose that stopped a container, to replace a dependency with `restart: true`.
-
-    Compose stops all such dependents, creates the new container, and only then stops the old one. This no longer counts
-    once a client has stopped or removed the dependency too.
-    """
-    names = restarts_with(state.config.labels)
-    if not (names and state.manually_stopped and is_stopped(state)):
-        return False
-    services = {f"{project_of(state.config.labels)}/{name}" for name in names}
-    containers = views.containers.of_scope(state.scope)
-    dependencies = [each for each in containers if service_of(each.config.labels) in services]
-    if all(each.manually_stopped for each in dependencies):
-        return False
-    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(state.scope).values())
-    dependencies += (each for each in removed if each and service_of(each.config.labels) in services)
-
-    siblings = (each for each in containers if each is not state and names & restarts_with(each.config.labels))
-    grace_s = max([0, *(each.config.stop_timeout or 0 for each in siblings)])
-    first = now.moment_of(state.finished_at)
-    stops = (now.moment_of(each.finished_at) for each in dependencies if each.manually_stopped)
-    last = min([first + _STOPS_NS + grace_s * SECOND_NS, *(at for at in stops if at >= first)])
-    return any(first <= now.moment_of(each.created_at) <= last for each in dependencies)
-
-
-def has_replaced(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:
-    """Return whether the last container that has run in this role was a service, and was stopped for a successor."""
-    members = (m for each in reversed(history.deployments) for m in each.members if m.role == state.roles[0])
-    pairs = ((member, last_state(member.container_id, views)) for member in members)
-    member, old = next(((member, old) for member, old in pairs if old and old.has_been_started), (None, None))
-    if member is None or old is None or member.activity is not Activity.SERVICE or not is_stopped(old):
-        return False
-    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(history.scope).values())
-    others = (s for s in (state, *removed) if s and s.roles[0] == member.role and not s.has_been_started)
-    first = now.moment_of(old.created_at)
-    last = now.moment_of(old.finished_at) + QUIET_NS
-    return old.manually_stopped and any(first <= now.moment_of(each.created_at) <= last for each in others)
+    graph = DependencyGraph(views.containers.of_scope(history.scope))
+    return [state for state in states if now.has_update_ended(history) or not _may_be_awaited(state, graph, now)]
 
 
 def _may_be_awaited(state: ContainerState, graph: DependencyGraph, now: Now) -> bool:

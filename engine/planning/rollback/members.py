@@ -32,6 +32,13 @@ def last_state(container_id: str, views: Views) -> ContainerState | None:
     return state
 
 
+def with_removed(scope: str, views: Views) -> list[ContainerState]:
+    """Return the containers of a scope that undo keeps, in the order of their removal, and then the present ones."""
+    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(scope).values())
+    states = (*filter(None, removed), *views.containers.of_scope(scope))
+    return list({state.container_id: state for state in states}.values())
+
+
 def deployed_state(member: Member, views: Views) -> ContainerState | None:
     """Like `last_state`, with the name and the networks that it had before an update took them for its successor."""
     state = last_state(member.container_id, views)

@@ -30,6 +30,8 @@ class Now(NamedTuple):
         timeout_ns: The option `dependency-timeout`: the guide's "five minutes".
         boot_id: The host's current boot.
         engine_started_at: Stands for the time of that boot, because no container runs before the engine.
+        has_update_ended: Whether the last request to a project came from the Compose that has begun its last update,
+            and that was a local process which has ended.
     """
 
     at: int
@@ -38,6 +40,7 @@ class Now(NamedTuple):
     timeout_ns: int
     boot_id: str = ""
     engine_started_at: int = 0
+    has_update_ended: Callable[[HistoryState], bool] = lambda _: False
 
 
 class Observation(NamedTuple):

@@ -20,7 +20,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import intervention, running_jobs
 from engine.planning.rollback.essential import Services
-from engine.planning.rollback.interruptions import is_interrupted, was_stopped_for_dependency
+from engine.planning.rollback.interruptions import interrupted
 from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.observations import Now, Observation, observe, trouble_of
 from engine.planning.rollback.parts import parts_of
@@ -108,7 +108,7 @@ class Upgrade:
     def reason_to_leave(self) -> Findings | None:
         """Return how a person has shown that the project is not to run, or None."""
         now = self._now
-        if is_interrupted(self._history, self._views, now):
+        if interrupted(self._history, self._views, now):
             return None  # It was an interrupted update that has stopped containers.
         up = {_service_of(state) for state in self._containers if is_meant_to_run(state, now)}
         if not up:
@@ -119,8 +119,7 @@ class Upgrade:
         pruned = (each for each in self._history.current.members if each.is_pruned)
         removed = filter(None, (last_state(member.container_id, self._views) for member in pruned))
         for state in (*self._containers, *(each for each in removed if _service_of(each) in self._wanted)):
-            is_held = _service_of(state) in essential and state.manually_stopped
-            if is_held and not was_stopped_for_dependency(state, self._views, now):
+            if _service_of(state) in essential and state.manually_stopped:
                 return Findings(skipped=f"{state.name} was stopped", stopped=state.name)
         return None
 

@@ -6,6 +6,7 @@ Each function returns the commands that accompany a removal in its transaction: 
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.container.events import ContainerCreated, EarlierRuns
 from engine.aggregates.container.lifecycle import Status
@@ -15,16 +16,16 @@ from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import KeepObject, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.network.network import NetworkCreateRequested, NetworkState
 from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.container.track_record import Requester
 from engine.aggregates.values.ids import KeptID, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.aggregates.volume import VolumeCreated, VolumeState
+from engine.planning.actors import SINGLE_COMMAND_PROGRAMS, is_same_command, program_of
 from engine.planning.container.status import is_stopped
 from engine.planning.image.removal import Removal
-from engine.planning.undo.actors import program_of
-from engine.planning.undo.removals import SINGLE_COMMAND_PROGRAMS
 from engine.projections.images import Images
 from engine.projections.networks import Networks
 
@@ -53,8 +54,8 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
         return (KeepObject(kept_id=self.kept_id, removed=removed, by=self.by, at=self.at, until=self.until, lost=lost),)
 
 
-def container(terms: Terms | None, state: ContainerState, networks: Networks, *, was_stopped: bool) -> Commands:
-    """Keep a container. `was_stopped` means that the same command has stopped it first, as `compose down` does."""
+def container(terms: Terms | None, state: ContainerState, networks: Networks, by: Requester | None = None) -> Commands:
+    """Keep a container. It counts as running if the command that removes it has stopped it, as `compose down` does."""
     labels = state.config.labels or {}
     is_orchestrated = any(label in labels for label in ORCHESTRATOR_LABELS)
     if terms is None or (is_orchestrated and program_of(terms.by.actor) not in SINGLE_COMMAND_PROGRAMS):
@@ -68,11 +69,16 @@ def container(terms: Terms | None, state: ContainerState, networks: Networks, *,
         lost = "tasks and other containers on a swarm's networks are not kept"
     else:
         lost = terms.no_room
+    was_running = state.alive or state.status is Status.RESTARTING
+    if was_running:
+        state = replace(state, track_record=replace(state.track_record, stopped_by=by))
+    elif by and (stop := state.track_record.stopped_by):
+        was_running = is_same_command(stop, by, terms.at - state.finished_at)
     removed = RemovedObject(
         kind=ObjectKind.CONTAINER,
         key=state.container_id,
         name=state.name,
-        was_running=was_stopped or state.alive or state.status is Status.RESTARTING,
+        was_running=was_running,
         container=None if lost else _creation(state, terms.at),
     )
     return terms.keep(removed, lost)

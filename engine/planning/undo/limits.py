@@ -10,8 +10,8 @@ from engine.aggregates.values.data_root import DataFolder
 from engine.config.disk import limit_bytes
 from engine.config.undo import MIN_FREE, UndoConfig
 from engine.drivers.interfaces.storage import DiskSpace
+from engine.planning.actors import user_of
 from engine.planning.transactions import volume_names
-from engine.planning.undo.actors import user_of
 from engine.projections.images import Images
 
 Sizes = Mapping[str, int]

@@ -12,14 +12,8 @@ from engine.aggregates.values.actor import Actor
 from engine.aggregates.values.container.compose import PROJECT_LABEL, project_of
 from engine.aggregates.values.image.reference import parse
 from engine.lib.errors import Reason, Rejected
-from engine.planning.undo.actors import client_of, program_of, user_of
+from engine.planning.actors import client_of, is_same_command, program_of, user_of
 
-SINGLE_COMMAND_PROGRAMS = frozenset({"docker", "docker-compose"})
-"""Each process of these programs is one command."""
-COMMAND_PAUSE_NS_MAX = 3600 * 1_000_000_000
-"""The longest pause within a command that is known by its trace or its process. Process ids are used again."""
-CLIENT_PAUSE_NS_MAX = 5 * 1_000_000_000
-"""Other clients may run for months. Their removals count as one command if no pause is longer than this."""
 PREFIX_LENGTH_MIN = 4
 PROJECT: Final = "project"
 _OF_OWN_COMMANDS = frozenset(ObjectKind) - {
@@ -58,15 +52,6 @@ class Choice(NamedTuple):
 
     name: str = ""
     kind: ObjectKind | Literal["project"] | None = None
-
-
-def is_same_command(earlier: Cause, later: Cause, pause_ns: int) -> bool:
-    """Return whether two requests, with this time between them, belong to one command of one user."""
-    if earlier.correlation == later.correlation and user_of(earlier.actor) == user_of(later.actor):
-        return pause_ns <= COMMAND_PAUSE_NS_MAX
-    if earlier.actor == later.actor and program_of(later.actor) in SINGLE_COMMAND_PROGRAMS:
-        return pause_ns <= COMMAND_PAUSE_NS_MAX
-    return client_of(earlier.actor) == client_of(later.actor) and pause_ns <= CLIENT_PAUSE_NS_MAX
 
 
 def removals_of(records: Iterable[KeptState]) -> list[Removal]:

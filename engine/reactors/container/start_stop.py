@@ -122,6 +122,7 @@ async def request_stop(
         shutdown=shutdown,
         after=after,
         resumes=resumes,
+        by=None if shutdown else store.requester(cause),
     )
     await store.log.execute(command, cause=cause)
 

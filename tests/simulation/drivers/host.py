@@ -49,6 +49,9 @@ class SimulatedHost:
     def free_descriptors(self) -> int:
         return 1 << 20
 
+    def has_process(self, pid: int) -> bool:
+        return True
+
     def has_room(self, path: str) -> bool:
         return True
 

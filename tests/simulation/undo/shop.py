@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from itertools import takewhile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count, takewhile
 from typing import Any
 
 import trio
@@ -10,7 +12,7 @@ import trio
 from engine.aggregates.values.container.compose import project_of
 from engine.lib.clock import SECOND_NS
 from tests.simulation.faults import SimulatedClock
-from tests.simulation.lives import IMAGE
+from tests.simulation.lives import CLIENT_PID, IMAGE, client_process
 from tests.simulation.machine import Behaviour, Key, Process
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 from tests.support.stories.engine import World
@@ -64,6 +66,7 @@ class Shop:
         self.overrides: dict[tuple[str, bool], Behaviour] = {}
         """What processes do instead of their commands, by the container's name and whether they are probes."""
         self._names: dict[str, str] = {}
+        self._pids = count(CLIENT_PID + 1)
         spawn = world.machine.spawn
 
         def spawn_overridden(key: Key, behaviour: Behaviour, namespace: Any) -> Process:
@@ -102,8 +105,29 @@ class Shop:
         await self.world.ask("GET", "/_ping")
         await trio.sleep(PAUSE_S)
 
+    @contextmanager
+    def command(self) -> Iterator[None]:
+        """Let one process with one trace id make the requests of a block, unless that is part of a larger one."""
+        pid = next(self._pids)
+        token = client_process.set(client_process.get() or (pid, f"trace-{pid}"))
+        try:
+            yield
+        finally:
+            client_process.reset(token)
+
+    async def stop(self, *services: str) -> None:
+        """Run `compose stop`."""
+        with self.command():
+            for service in services:
+                await self.world.ask("POST", f"/containers/shop-{service}-1/stop", status=204)
+
     async def up(self, file: ComposeFile, *, recreate: bool = False, start: bool = True, until: str = "") -> None:
         """Run `compose up`. The client dies before it starts the container `until`."""
+        with self.command():
+            await self._up(file, recreate=recreate, start=start, until=until)
+        await trio.sleep(PAUSE_S)
+
+    async def _up(self, file: ComposeFile, *, recreate: bool, start: bool, until: str) -> None:
         ask = self.world.ask
         labels = {COMPOSE + "project": "shop"}
         await ask("POST", "/networks/create", {"Name": NETWORK, "Labels": labels})
@@ -133,14 +157,14 @@ class Shop:
                     self.write(DAMAGED)
                 if file.fault == "slow migration" or (await ask("POST", f"/containers/{name}/wait")).json["StatusCode"]:
                     break
-        await trio.sleep(PAUSE_S)
 
     async def down(self, *, volumes: bool = False) -> None:
-        for row in await self.containers():
-            await self._remove(row["Id"])
-        await self.world.ask("DELETE", f"/networks/{NETWORK}")
-        if volumes:
-            await self.world.ask("DELETE", f"/volumes/{VOLUME}", status=204)
+        with self.command():
+            for row in await self.containers():
+                await self._remove(row["Id"])
+            await self.world.ask("DELETE", f"/networks/{NETWORK}")
+            if volumes:
+                await self.world.ask("DELETE", f"/volumes/{VOLUME}", status=204)
         await trio.sleep(PAUSE_S)
 
     async def _remove(self, name: str) -> None:

@@ -279,28 +279,40 @@ def test_a_second_rollback_to_a_deployment_does_not_run_a_job_that_had_failed_in
     tell(story)
 
 
-def test_a_rollback_to_a_failed_deployment_warns_that_the_failed_job_runs_again(tell: Any) -> None:
+def test_a_rollback_to_a_failed_deployment_does_not_run_the_failed_job_again(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         shop.others[BACKUP] = body_of("backup", FAILING)
         await shop.up(ComposeFile())
         await shop.skip_time(300)
         failed = max(await shop.verdicts())
         await roll_back(shop)
-        plan = await roll_back(shop, f"to={failed}&dry-run=1")
-        assert f"{BACKUP} had failed in that deployment and runs again, so it may change the data" in plan["Warnings"]
+        outcome = await roll_back(shop, f"to={failed}")
+        assert f"{BACKUP} is left stopped, as it was in that deployment" in outcome["Warnings"]
+        assert shop.world.state(BACKUP).run == 1
 
     tell(story)
 
 
-@pytest.mark.parametrize(("services", "pause_s"), [(["worker"], 0), (["worker", "app", "db"], 90), (["db"], 90)])
+def test_a_rollback_to_a_failed_deployment_warns_if_a_service_needs_the_failed_job(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "failed migration"))
+        await roll_back(shop)
+        plan = await roll_back(shop, "to=2&dry-run=1")
+        assert (
+            "shop-migrate-1 had failed in that deployment and runs again, so it may change the data" in plan["Warnings"]
+        )
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("services", "pause_s"), [(["worker", "app"], 0), (["worker", "app", "db"], 90), (["db"], 90)])
 def test_a_rollback_starts_what_was_stopped_for_the_update_or_is_needed(
     tell: Any, services: list[str], pause_s: int
 ) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(GOOD, workers=1))
         await shop.skip_time(300)
-        for service in services:
-            await shop.world.ask("POST", f"/containers/shop-{service}-1/stop", status=204)
+        await shop.stop(*services)
         await trio.sleep(pause_s)
         await shop.up(replace(GOOD, version=3, workers=1), start=False)
         await roll_back(shop)

@@ -256,12 +256,13 @@ def test_a_removal_that_waits_for_the_disk_is_not_a_settled_change(tell: Any) ->
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2))
         engine, job = shop.world.lives.engine, shop.world.state("shop-migrate-1")
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(shop.world.ask, "DELETE", "/containers/shop-migrate-1")
-            while engine.store.newest(job.container_id) == job:
-                await trio.lowlevel.checkpoint()
-            assert await engine._reactors.deployments._record_change("project/shop", None) is None
-        await shop.down()
+        with shop.command():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(shop.world.ask, "DELETE", "/containers/shop-migrate-1")
+                while engine.store.newest(job.container_id) == job:
+                    await trio.lowlevel.checkpoint()
+                assert await engine._reactors.deployments._record_change("project/shop", None) is None
+            await shop.down()
         assert list(await shop.verdicts()) == [1, 2]
 
     tell(story)

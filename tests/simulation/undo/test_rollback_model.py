@@ -209,6 +209,7 @@ class SimulatedHistories(Histories):
             if self.model.respond(labels.pop(), self.removed_volume):
                 self.pruned -= self.model.containers
                 assert self.not_running() == self.jobs()
+                self.note_states()
 
     def observe(self) -> None:
         super().observe()
@@ -241,7 +242,7 @@ class SimulatedHistories(Histories):
         self.model.containers, self.last_down = self.ids(), None
         self.started |= self.ids(other_than="created")
         self.model.deploy(fails=False)
-        self.model.start(self.ids(service="sidecar"))
+        self.note_states()
         self.write()
         self.host.leave_alone(None)
 
@@ -265,8 +266,10 @@ class SimulatedHistories(Histories):
         self.engine_agrees_with_the_model()
         assert self.host.errors() == ({"slow_job"} if label else set())
         self.host.end("shop-migrate-1", code)
+        self.note_states()
         if code:
             self.model.deployments[-1].verdict = "failed"
+            self.model.failing_migrations |= self.ids(service="migrate")
             self.host.leave_alone(None)
             if label:
                 self.model.respond(label, self.removed_volume)
@@ -294,8 +297,6 @@ class SimulatedHistories(Histories):
     @rule(code=st.integers(0, 1))
     def run_a_backup_job_and_remove_it(self, code: int) -> None:
         self.host.run_backup(code)
-        if code:
-            self.model.failing_jobs |= self.ids(service="backup")
         self.model.containers = self.ids()
         has_label = any("ishmael.on-failed-update" in row["Labels"] for row in self.host.containers())
         self.model.deploy(fails=bool(code) and not has_label)
@@ -388,7 +389,7 @@ def test_a_sidecar_that_one_rollback_has_left_stopped_does_not_fail_the_next() -
 
 
 @pytest.mark.slow
-def test_a_sidecar_that_a_failed_rollback_has_started_also_fails_the_next() -> None:
+def test_a_sidecar_that_a_failed_rollback_has_started_does_not_fail_the_next() -> None:
     history = SimulatedHistories()
     with closing(history.host):
         history.install(is_observed=False, first_update="", sidecar="working")
@@ -397,11 +398,12 @@ def test_a_sidecar_that_a_failed_rollback_has_started_also_fails_the_next() -> N
         history.wait()
         history.run_a_backup_job_and_remove_it(code=0)
         history.prune()
-        expected = history.ids()
+        before = history.ids()
         history.roll_back_to(index=0, with_data=False)
+        assert history.ids() == before
         history.roll_back(with_data=True)
         history.engine_agrees_with_the_model()
-        assert history.ids() == expected
+        assert history.ids(service="sidecar")
 
 
 @pytest.mark.slow

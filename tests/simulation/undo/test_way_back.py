@@ -448,33 +448,6 @@ def test_a_prune_does_not_end_an_outage(tell: Any) -> None:
     tell(story)
 
 
-@pytest.mark.parametrize(
-    ("restart", "pause_s", "is_by_compose"), [("true", 11, True), ("true", 30, False), ("false", 1, False)]
-)
-def test_a_service_that_compose_has_stopped_for_its_dependency_is_not_left_down(
-    tell: Any, restart: str, pause_s: int, is_by_compose: bool
-) -> None:
-    async def story(shop: Shop) -> None:
-        labels = {"ishmael.on-failed-update": "rollback", COMPOSE + "depends_on": f"cache:service_started:{restart}"}
-        shop.others = {"shop-cache-1": body_of("cache"), "shop-web-1": body_of("web", labels=labels)}
-        await shop.up(ComposeFile())
-        await trio.sleep(70)
-        await shop.world.ask("POST", "/containers/shop-web-1/stop", status=204)
-        assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
-        await trio.sleep(pause_s)
-        for version in (2, 3):
-            shop.others["shop-cache-1"] = body_of("cache", version=version)
-            await shop.up(ComposeFile(), until="shop-web-1")
-            assert ("has stopped shop-web-1" in "".join(await causes(shop, "interrupted", 30))) == is_by_compose
-            await shop.skip_time(DAY_S)
-            assert (await advice(shop, 1))["Leave"] == ("" if is_by_compose else "shop-web-1 was stopped")
-        await shop.world.ask("POST", "/containers/shop-cache-1/stop", status=204)
-        assert await causes(shop, "interrupted", 30) == []
-        assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
-
-    tell(story)
-
-
 def test_an_update_is_refused_while_a_person_keeps_an_unchanged_service_paused(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.world.ask("POST", "/containers/shop-db-1/pause", status=204)
@@ -514,23 +487,5 @@ def test_a_project_that_is_stopped_to_update_only_a_dependency_is_left_alone(tel
         shop.others["shop-cache-1"] = body_of("cache", version=2)
         await shop.up(ComposeFile(), until="shop-web-1")
         assert (await advice(shop, 1))["Leave"] == "shop-web-1 was stopped"
-
-    tell(story)
-
-
-def test_a_rollback_starts_a_dependent_that_has_waited_for_the_slow_stop_of_another(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        labels = {COMPOSE + "depends_on": "cache:service_started:true"}
-        shop.others = {"shop-cache-1": body_of("cache"), "shop-web-1": body_of("web", labels=labels)}
-        shop.others["shop-queue-1"] = body_of("queue", labels=labels) | {"StopTimeout": 90}
-        await shop.up(ComposeFile())
-        await trio.sleep(70)
-        await shop.world.ask("POST", "/containers/shop-web-1/stop", status=204)
-        await trio.sleep(90)
-        await shop.world.ask("POST", "/containers/shop-queue-1/stop", status=204)
-        shop.others["shop-cache-1"] = body_of("cache", version=2)
-        await shop.up(ComposeFile(), until="shop-web-1")
-        await roll_back(shop, "to=2")
-        assert shop.world.state("shop-web-1").alive
 
     tell(story)

@@ -142,11 +142,21 @@ class Histories(RuleBasedStateMachine):
         started = self.ids(other_than="created")
         if (start and model.containers - current) or model.containers < current - self.pruned:
             model.deploy(fails=self.file.fails)
-        if start:
-            model.start(model.containers)
+        if self.file.fault == "failed migration":
+            model.failing_migrations |= self.ids(service="migrate")
         if self.file.damages and self.ids(service="migrate", other_than="created") - self.started:
             model.volume.data = DAMAGED
         self.started |= started
+        self.note_states()
+
+    def note_states(self) -> None:
+        """Tell the model which containers run. No command leaves one that it has stopped, so the others have ended."""
+        model = self.model
+        for row in self.host.containers():
+            model.names[row["Id"]] = row["Names"][0]
+            model.have_run.update([row["Id"]] if row["State"] != "created" else [])
+            is_up = row["State"] in ("running", "restarting")
+            (model.down.discard if is_up else model.down.add)(row["Id"])
 
     @initialize(is_observed=st.booleans(), first_update=FAULTS | st.none(), sidecar=SIDECARS)
     def install(self, is_observed: bool, first_update: str | None = None, sidecar: str = "") -> None:
@@ -188,6 +198,7 @@ class Histories(RuleBasedStateMachine):
     def break_sidecar(self) -> None:
         self.model.is_sidecar_broken = True
         self.host.set_sidecar(is_broken=True)
+        self.note_states()
 
     @precondition(lambda self: self.host.has_folder and self.model.deployments)
     @rule(with_data=st.booleans())
@@ -254,18 +265,19 @@ class Histories(RuleBasedStateMachine):
         can_run = not self.model.brings_back_a_broken_container(target)
         if not can_run and self.model.volume is None:
             return  # After `down -v`, a rollback that fails keeps the volume that it has restored. It is not modelled.
-        if target is not None and not can_run:
-            self.model.fail_to_roll_back(target, with_data=with_data)
+        left_stopped = self.model.not_started(target) if target else frozenset()
         succeeds = can_run and self.model.roll_back(target, with_data=with_data, removed_volume=self.removed_volume)
         before = self.not_running()
         status, answer = self.host.request("POST", f"/deployments/shop/rollback?to={to}&with-data={with_data:d}")
         assert not status or (status == 200) == succeeds, answer  # Without a status, the engine has crashed.
-        assert self.not_running() == (self.jobs() if succeeds else before)
+        assert self.not_running() == (self.jobs() | (left_stopped - self.model.sidecars) if succeeds else before)
         self.pruned -= self.model.containers
         self.last_down = None
+        self.note_states()
 
     @invariant()
     def engine_agrees_with_the_model(self) -> None:
         assert self.host.read() == (self.model.volume and self.model.volume.data)
         assert self.ids() == self.model.containers
+        self.note_states()
         self.host.expect(self.verdicts())

@@ -19,7 +19,7 @@ class Deployment:
     has_ended_long_ago: bool = False
     is_update: bool = False  # A client has made it, and it has a new container.
     is_all_new: bool = False  # Every service counts as new.
-    left_stopped: frozenset[str] = frozenset()  # The sidecar, if the rollback that began it has not started that.
+    down: frozenset[str] = frozenset()  # The `Project.down` at its end.
 
 
 @dataclass(eq=False)
@@ -37,9 +37,10 @@ class Project:
     is_sidecar_broken: bool = False  # It has broken in a good deployment, and exits with 1 after each start.
     is_folder_exchanged: bool = False
     sidecars: set[str] = field(default_factory=set)
-    # For a broken sidecar, the first deployment that has run without it for the observation period.
-    down_since: dict[str, int] = field(default_factory=dict)
-    failing_jobs: set[str] = field(default_factory=set)
+    down: set[str] = field(default_factory=set)  # The containers that have ended by themselves, or have never run.
+    have_run: set[str] = field(default_factory=set)
+    names: dict[str, str] = field(default_factory=dict)
+    failing_migrations: set[str] = field(default_factory=set)
     labelled: set[str] = field(default_factory=set)
 
     def deploy(self, *, fails: bool) -> None:
@@ -66,16 +67,7 @@ class Project:
         """The observation period passes."""
         for current in self.deployments[-1:]:
             current.verdict = "good" if current.verdict == "untried" else current.verdict
-            if self.is_sidecar_broken:
-                for sidecar in current.containers & self.sidecars:
-                    self.down_since.setdefault(sidecar, current.number)
             self._drop_surplus()
-
-    def start(self, containers: frozenset[str]) -> None:
-        """These containers are started, if they do not run."""
-        self.down_since = {key: number for key, number in self.down_since.items() if key not in containers}
-        for current in self.deployments[-1:]:
-            current.left_stopped -= containers
 
     def recover(self) -> None:
         """What had failed runs well for the observation period."""
@@ -113,40 +105,32 @@ class Project:
 
     def brings_back_a_broken_container(self, target: Deployment | None) -> bool:
         """A rollback by hand waits for every container that it brings back and starts, and then fails."""
-        broken = self.failing_jobs | (self.sidecars if self.is_sidecar_broken else set())
-        return bool(target and (target.containers - self.containers - self._not_started(target)) & broken)
+        brought_back = target.containers - self.containers - self.not_started(target) if target else set()
+        return self.is_sidecar_broken and bool(brought_back & self.sidecars)
 
     def roll_back(self, target: Deployment | None, *, with_data: bool, removed_volume: Volume | None) -> bool:
         """Return whether the command succeeds. Otherwise nothing changes."""
         if target is None or self._is_refused(target, with_data=with_data):
             return False
         self._end()
-        left_stopped = self._not_started(target)
         self.containers = target.containers
         self.volume = self.volume or (Volume() if with_data else removed_volume)
         if with_data and self.volume and target.data is not None:
             self.volume.data = target.data
-        is_sidecar_judged = target.verdict == "untried" and target.is_all_new and not left_stopped
-        fails = is_sidecar_judged and self._is_failed_by_new_sidecar()
+        fails = target.verdict == "untried" and target.is_all_new and self._is_failed_by_new_sidecar()
         left_out = target.left_out if with_data else [target, *target.left_out[-1:]]
         self._begin("failed" if fails else target.verdict, target.places, left_out)
-        self.deployments[-1].left_stopped = left_stopped
         self.deployments[-1].is_all_new = target.is_all_new
-        self.start(self.containers - left_stopped)
         return True
-
-    def fail_to_roll_back(self, target: Deployment, *, with_data: bool) -> None:
-        """A rollback meets a broken container. It is taken back, but it has started the target's containers."""
-        if not self._is_refused(target, with_data=with_data):
-            for container in target.containers - self._not_started(target):
-                self.down_since.pop(container, None)
 
     def run_out_of_space(self) -> None:
         safe = self.containers.union(*(each.containers for each in self._protected()))
         self.lost |= {container for each in self.deployments for container in each.containers} - safe
 
     def _is_refused(self, target: Deployment, *, with_data: bool) -> bool:
-        if target.verdict == "failed" or target.containers & self.lost or self.is_folder_exchanged:
+        started = target.containers - self.not_started(target)
+        fails_again = target.verdict == "failed" and started & (self.labelled | self.failing_migrations)
+        if fails_again or target.containers & self.lost or self.is_folder_exchanged:
             return True
         return target.data is None if with_data else target.containers == self.containers
 
@@ -154,12 +138,13 @@ class Project:
         """Without the label, each new service counts."""
         return self.is_sidecar_broken and not self.containers & self.labelled
 
-    def _not_started(self, target: Deployment) -> frozenset[str]:
-        """A rollback does not start a sidecar without which the target has run, unless its replacement was started."""
-        if (self.containers - target.containers) & self.sidecars:
-            return target.left_stopped
-        was_down = {key for key, number in self.down_since.items() if number <= target.number}
-        return target.left_stopped | (target.containers & was_down)
+    def not_started(self, target: Deployment) -> frozenset[str]:
+        """What was down stays down, unless it has the label, has never run but is up now, or is needed."""
+        down = target.containers & (self.down if target is self.deployments[-1] else target.down)
+        up = {self.names[key] for key in self.containers - self.down}
+        down -= self.labelled | {key for key in down - self.have_run if self.names[key] in up}
+        services = {self.names[key].split("-")[1] for key in target.containers - down}
+        return down - self.failing_migrations if services & {"app", "worker", "renamed"} else down
 
     def _best(self, places: list[int]) -> Deployment | None:
         newest = {each.places[-1]: each for each in self.deployments}
@@ -174,6 +159,8 @@ class Project:
         return max(self.deployments[-1].number, self.blocked_number) + 1 if self.deployments else 1
 
     def _end(self) -> None:
+        for current in self.deployments[-1:]:
+            current.down = frozenset(self.down)
         if self.deployments and self.volume and self.deployments[-1].volume is self.volume:
             self.deployments[-1].data = self.volume.data
 

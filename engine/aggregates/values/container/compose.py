@@ -75,11 +75,6 @@ def depends_on(labels: Mapping[str, str] | None) -> dict[str, Need]:
     return {service: _NEEDS.get(rest.partition(":")[0], Need.STARTED) for service, _, rest in _dependencies(labels)}
 
 
-def restarts_with(labels: Mapping[str, str] | None) -> set[str]:
-    """Return the dependencies with `restart: true`. Compose stops the container before it replaces one of them."""
-    return {service for service, _, rest in _dependencies(labels) if rest.endswith(":true")}
-
-
 def _dependencies(labels: Mapping[str, str] | None) -> list[tuple[str, str, str]]:
     """Return the first DEPENDS_ON_MAX entries `service:condition:restart`, each partitioned at its first colon."""
     listed = (labels or {}).get(DEPENDS_ON_LABEL, "").split(",", DEPENDS_ON_MAX)[:DEPENDS_ON_MAX]

@@ -6,8 +6,16 @@ import msgspec
 from msgspec.structs import replace
 
 
+class Requester(msgspec.Struct, frozen=True, kw_only=True):
+    """Who has made a request, as in its `Cause`. The log's position at that time orders requests without a clock."""
+
+    actor: str
+    correlation: str
+    position: int
+
+
 class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The first run of a container, and its last trouble. Times are in ns, and 0 means never.
+    """The first run of a container, its last trouble, and who has changed it. Times are in ns, and 0 means never.
 
     Attributes:
         first_started_at: Its first start since it was created, or since the host has ended its process.
@@ -17,6 +25,9 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         troubled_at: When that trouble began.
         relieved_at: When a start, a stop or a passed health check ended it; 0 while it lasts.
         troubled_before_at: When the trouble before it began.
+        created_by: The request that has created it. Version 0.5 has recorded no requests.
+        stopped_by: The last request to stop or signal its last run. A shutdown of the engine is no such request.
+        disconnected_by: The last request that has disconnected it from a network since that run has ended.
     """
 
     first_started_at: int = 0
@@ -26,6 +37,9 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     troubled_at: int = 0
     relieved_at: int = 0
     troubled_before_at: int = 0
+    created_by: Requester | None = None
+    stopped_by: Requester | None = None
+    disconnected_by: Requester | None = None
 
     def troubled(self, trouble: str, at: int) -> TrackRecord:
         """Return the record after something has gone wrong."""

@@ -129,7 +129,7 @@ def kept(state: Any, kept_id: str = "", *, deleted: bool = True, **fields: Any) 
     """Return the record of a removed object. Its id is by default the object's name."""
     match state:
         case ContainerState():
-            (command,) = keeping.container(TERMS, state, Networks(), was_stopped=False)
+            (command,) = keeping.container(TERMS, state, Networks())
         case VolumeState():
             (command,) = keeping.volume(TERMS, state)
         case NetworkState():

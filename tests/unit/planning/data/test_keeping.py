@@ -20,15 +20,16 @@ from engine.aggregates.kept import (
 )
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
-from engine.aggregates.values.container.track_record import TrackRecord
+from engine.aggregates.values.container.track_record import Requester, TrackRecord
 from engine.aggregates.values.image.target import Target, image_alone
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import KEEP_LABEL, ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.volume import VolumeCreated
 from engine.drivers.interfaces.storage import DiskSpace
+from engine.planning import actors
 from engine.planning.image.removal import Removal
-from engine.planning.undo import actors, forecast, keeping
+from engine.planning.undo import forecast, keeping
 from engine.projections.images import Images
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import (
@@ -99,7 +100,7 @@ def test_a_container_is_kept_unless_something_else_manages_it(
     views: Views, terms: Any, state: ContainerState, lost: str | None
 ) -> None:
     put(views, network(), network("overlay", of_swarm=True))
-    commands = keeping.container(terms, state, views.networks, was_stopped=False)
+    commands = keeping.container(terms, state, views.networks)
     found = [(each.lost, each.removed.key, each.removed.name, each.removed.container is None) for each in commands]
     assert found == ([] if lost is None else [(lost, "id-app", "app", bool(lost))])
 
@@ -138,11 +139,11 @@ def test_a_kept_container_has_its_settings_and_runs(
         "image_id", "layers", "env", "log_secrets", "mount_secrets", "mounts", "platform", "runtime", "selinux", "links"
     )
     settings |= {"networks": attached("net"), "host": HostConfig(privileged=True), "config": ContainerConfig(image="a")}
-    runs = distinct(
-        "run", "started_at", "finished_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints"
-    ) | {"exits": 1, "track_record": TrackRecord(first_started_at=2)}
+    by = Requester(actor=TERMS.by.actor, correlation=TERMS.by.correlation, position=1) if was_stopped else None
+    runs = distinct("run", "started_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints")
+    runs |= {"exits": 1, "finished_at": 50, "track_record": TrackRecord(first_started_at=2, stopped_by=by)}
     state = container(created_at=3, last_addresses="last", needs_copy_up=True, **settings | runs | fields)
-    (command,) = keeping.container(TERMS, state, views.networks, was_stopped=was_stopped)
+    (command,) = keeping.container(TERMS, state, views.networks, by)
     earlier = EarlierRuns(**runs | {"addresses": "last"} | changed)
     created = ContainerCreated(at=3, name="app", needs_copy_up=False, earlier=earlier, **settings)
     removed = RemovedObject(

@@ -19,6 +19,7 @@ from engine.config.undo import UndoConfig
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason
+from engine.planning import actors
 from engine.planning.undo import limits, removals
 from engine.planning.undo.removals import Choice
 from engine.projections.views import Views
@@ -160,7 +161,7 @@ def test_the_limit_on_number_spares_what_a_container_needs(records: list[KeptSta
 )
 def test_a_long_pause_ends_a_command(actor: str, trace: str, limit_ns: int) -> None:
     first, second = Cause(actor=actor, correlation="trace"), Cause(actor=actor, correlation=trace)
-    assert [removals.is_same_command(first, second, pause) for pause in (limit_ns, limit_ns + 1)] == [True, False]
+    assert [actors.is_same_command(first, second, pause) for pause in (limit_ns, limit_ns + 1)] == [True, False]
 
 
 def by(client: str, *records: KeptState) -> list[KeptState]:
