@@ -17,6 +17,7 @@ import msgspec
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
 from engine.aggregates.values.container.compose import PROJECT_LABEL
+from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.aggregates.values.labels import check_volume_labels
 from engine.aggregates.values.volume.folders import Data, Folder, overlap, parse_data
 from engine.drivers.interfaces.snapshots import Progress
@@ -101,7 +102,8 @@ class ProjectArchives:
         index, rest = await _read_index(archive)
         targets = self._targets(index, project, places)
         names = [target.name for target in targets.values()]
-        _check_prefixes([target.name for target in targets.values() if not isinstance(target, Folder)], project, others)
+        volumes = [target.name for target in targets.values() if not isinstance(target, Folder)]
+        _check_prefixes(volumes, project, others)
         name = snapshots.new_name("import-", names)
         requests: dict[str, CreateSnapshot | None] = dict.fromkeys((*index.trees, _END))
         for key, target in targets.items():
@@ -118,6 +120,9 @@ class ProjectArchives:
         await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS))
         await snapshots.remove(imported, cause)
         warnings = [f"{path} was imported without its setuid bit, setgid bit or capabilities" for path in demoted]
+        for volume in filter(ANONYMOUS_VOLUME.fullmatch, volumes):
+            remedy = "to use it, declare it in the Compose file with `external: true` and this id as its `name`"
+            warnings.append(f"volume {volume} is anonymous, so Compose will create an empty one instead; {remedy}")
         return names, index.images, warnings
 
     def _targets(self, index: Index, project: str, places: Mapping[str, str]) -> dict[str, Data]:
@@ -145,10 +150,14 @@ class ProjectArchives:
 
 
 def _check_prefixes(volumes: Collection[str], project: str, others: Collection[str]) -> None:
-    """Refuse volumes that another project could take for its own, unless the client has named them."""
+    """Refuse volumes that another project could take for its own, unless the client has named them.
+
+    The random name of an anonymous volume is no other project's.
+    """
     if unknown := sorted(set(others) - set(volumes)):
         raise Rejected(Reason.INVALID, f"the archive has no volume {unknown[0]}")
-    if outside := sorted(name for name in volumes if not name.startswith(f"{project}_") and name not in others):
+    named = (name for name in volumes if not ANONYMOUS_VOLUME.fullmatch(name))
+    if outside := sorted(name for name in named if not name.startswith(f"{project}_") and name not in others):
         problem = f"the archive has volumes whose names do not begin with {project}_, and which other projects may use"
         flags = " ".join(f"--volume {name}" for name in outside)
         raise Rejected(Reason.INVALID, f"{problem}: to create them, add {flags}")

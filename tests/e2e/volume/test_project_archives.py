@@ -187,10 +187,16 @@ def test_an_export_that_omits_a_file_fails_and_names_it(engine: Engine) -> None:
     assert "/culprit/" in failed.stderr
 
 
-def test_a_backup_warns_of_a_volume_that_compose_would_not_find_again(engine: Engine) -> None:
-    engine.cli("create", "--name", "db", *OF_SHOP, "-v", "/var/lib/db", "-v", "data:/data", "busybox")
-    (warning,) = engine.cli("snapshot", "create", "--project", "shop").stderr.splitlines()
+def test_an_anonymous_volume_is_saved_and_imported_with_warnings(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", "/var/lib/db", "-v", "shop_data:/data", "busybox")
+    volumes = engine.out("volume", "ls", "-q")
+    (warning,) = shell(engine, tmp_path, "docker snapshot export --project shop > shop.tar").stderr.splitlines()
     assert "(/var/lib/db in db) is anonymous" in warning
+    engine.cli("rm", "-v", "db")
+    engine.cli("volume", "rm", "shop_data")
+    (warning,) = shell(engine, tmp_path, "docker snapshot import --project shop < shop.tar").stderr.splitlines()
+    assert "Compose will create an empty one instead" in warning
+    assert engine.out("volume", "ls", "-q") == volumes
 
 
 def test_a_snapshot_of_a_project_without_data_is_refused_with_the_reason(engine: Engine, tmp_path: Path) -> None:
