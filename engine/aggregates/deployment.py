@@ -47,7 +47,8 @@ Invariants:
 4. No limit drops the current deployment, its target, or what these two have left out, while the project exists.
 5. A rollback destroys no data: what it replaces becomes the data of the deployment that it ends.
 6. During a rollback no other deployment begins and none is dropped. If it fails, it begins none itself, and the former
-   containers and data come back.
+   containers and data come back. But an automatic one never gives up data that it has restored: if the target does not
+   run, it still begins a deployment. That one is untried, and ranks as good when a target is chosen.
 7. A bystander neither causes nor prevents the automatic rollback of an update.
 
 In this history, each update writes a new letter to the volume. The last two columns say where `docker rollback` would
@@ -212,6 +213,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             version.
         snapshots: The snapshots of its data at its end, as `VOLUME@NAME`.
         missing: The marked folders that got no snapshot, because they were missing or could not have snapshots.
+        rollback_error: What did not run after the automatic rollback that has begun it and has restored its data.
     """
 
     number: int
@@ -228,6 +230,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     left_out: tuple[int, ...] = ()
     snapshots: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
+    rollback_error: str = ""
 
     @property
     def container_ids(self) -> set[ContainerID]:
@@ -261,6 +264,11 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_blocked(self) -> bool:
         """Whether it is an update whose snapshot has failed, and not one of its containers."""
         return self.verdict is Verdict.FAILED and not self.failed_role
+
+    @property
+    def open_rollback_error(self) -> str:
+        """Its `rollback_error`, until its labelled services are well."""
+        return "" if self.verdict is Verdict.GOOD else self.rollback_error
 
     @property
     def is_return(self) -> bool:
@@ -736,7 +744,7 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             taken_back = tuple(filter(None, combinations))[-TAKEN_BACK_KEPT:]
             return replace(state, rollback=None, warnings=event.warnings, taken_back=taken_back)
         case RollbackFailed():
-            state = _with_outcome(state, refusal=f"the rollback has failed: {event.error}")
+            state = _with_outcome(state, refusal=event.error)
             return replace(state, rollback=None, error=event.error)
         case _:
             assert_never(event)

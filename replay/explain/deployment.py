@@ -28,6 +28,8 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
     is_automatic = last.cause.actor == deployment.AUTOMATIC_ACTOR
     is_rollback = isinstance(last.event, deployment.RollbackRequested)
     text = _automatic_rollback(events, last, times) if is_automatic else _requested_change(state, last, times)
+    if state.deployments and (error := state.current.open_rollback_error):
+        text = f"{state.name} does not work after its rollback: {error}. {text}"
     failure = is_automatic or (is_rollback and bool(state.error))
     if state.deployments and state.current.failure:
         responses = [each for each in state.responses if each.number == state.current.number]

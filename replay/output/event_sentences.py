@@ -300,7 +300,7 @@ def _own_sentence(event: Event) -> str:
         case deployment.RollbackAborted():
             return f"the rollback is being undone: {event.error}"
         case deployment.RollbackFailed():
-            return f"the rollback failed: {event.error}"
+            return f"ended with an error: {event.error}"
         # The engine and its host
         case daemon.DaemonStarted():
             upgraded = f", upgraded from {event.upgraded_from}" if event.upgraded_from else ""

@@ -21,6 +21,7 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, VolumeName, short
+from engine.aggregates.values.labels import OnFailedUpdate, on_failed_update
 from engine.aggregates.values.network.egress import Attempt, merged, with_egress
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.protection import is_protected
@@ -625,7 +626,8 @@ def _record_after_exit(state: ContainerState, event: e.ContainerExited, *, was_i
         return record
     if was_interrupted:
         return record.relieved(event.at)
-    if event.exit_code:
+    is_labelled = on_failed_update(state.config.labels or {}) is not OnFailedUpdate.NONE
+    if event.exit_code or (is_labelled and state.host.restart_policy.name in ("always", "unless-stopped")):
         return record.troubled(f"has exited with code {event.exit_code}", event.at)
     return replace(record.relieved(event.at), completed_at=event.at)
 

@@ -59,6 +59,7 @@ from engine.planning.rollback.members import (
     revised,
     with_hook_outcome,
     with_new_hook,
+    without_excluded,
 )
 from engine.planning.rollback.observations import Now, observe, recent_trouble_of
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
@@ -289,7 +290,10 @@ class DeploymentHistory:
         store = self._store
         history = self.state(scope)
         new = self._next_deployment(history, members, cause)
-        marked = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
+        marked: list[VolumeState | Folder] = []
+        if history.deployments and with_data:
+            labels = {member.service: store.container(member.container_id).config.labels or {} for member in members}
+            marked = data_of(without_excluded(history.current, labels, store.views), new.marked, store.views)
         async with self._before_update(scope, new, cause):
             volumes = await self._snapshots.existing(marked, required=new.marked)
         missing = tuple(sorted({each.name for each in marked} - {each.name for each in volumes}))

@@ -218,7 +218,7 @@ class RollbackOperations:
         await self.request(plan, cause, credentials)
         after = await store.pump.outcome(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
         if after.error:
-            raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
+            raise Rejected(Reason.SYSTEM, after.error)
         return replace(outcome, warnings=after.warnings)
 
     async def plan(
@@ -253,6 +253,7 @@ class RollbackOperations:
         roles = {member.role for member in rollback.wanted if member.container_id in unwatched}
         troubles = (trouble_of(state, now) for state in present if state.roles[0] in roles)
         warnings = (
+            *changes.unchanged_with_data(rollback, history.current.changed),
             *(f"{each} before the rollback, and is not awaited" for each in troubles if each),
             *outcome.warnings,
             *data_warnings,

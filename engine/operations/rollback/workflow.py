@@ -8,8 +8,8 @@ that a restart policy cannot start either on the data of the other.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from functools import partial
 
 import trio
@@ -116,22 +116,26 @@ class RollbackWorkflow:
             except Rejected as failure:
                 errors = [failure.message]
             if errors:
-                result = f"restoring the previous state also failed: {'; '.join(errors)}"
+                result = f"could not be undone ({'; '.join(errors)})"
             else:
-                result = f"the former containers{' and data' if history.is_data_restored else ''} are back"
-            await execute(ReportRolledBack(scope=scope, error=f"{history.error}; {result}"))
+                result = (
+                    f"was undone, so the former containers{' and data' if history.is_data_restored else ''} are back"
+                )
+            error = f"the rollback of {history.name} has failed and {result}: {history.error}"
+            await execute(ReportRolledBack(scope=scope, error=error))
             return
         try:
             with _giving_up_when_stuck():
-                members = await self._roll_back(history, rollback)
+                members = await self._bring_back(history, rollback)
+                error = await self._run_members(history, rollback, members)
         except Rejected as failure:
             await execute(AbortRollback(scope=scope, error=failure.message))
         else:
             report = ReportRolledBack(scope=scope, warnings=tuple(self._warnings(history, rollback)))
-            await execute(self._next_deployment(history, rollback, members), report)
+            await execute(self._next_deployment(history, rollback, members, error), report)
 
-    async def _roll_back(self, history: HistoryState, rollback: Rollback) -> tuple[Member, ...]:
-        """Return the members once they run. Raises Rejected if they cannot."""
+    async def _bring_back(self, history: HistoryState, rollback: Rollback) -> tuple[Member, ...]:
+        """Restore the data and the containers, and return the members. Raises Rejected."""
         store = self._store
         cause = _cause(rollback)
         for snapshot in store.views.snapshots:
@@ -162,22 +166,72 @@ class RollbackWorkflow:
             await take_down()
         await self._save_data(history.current, rollback)
         await _with_retries(partial(self._restore, rollback.wanted, cause))
-        members = self._as_they_are(rollback.wanted)
+        return self._as_they_are(rollback.wanted)
+
+    async def _run_members(self, history: HistoryState, rollback: Rollback, members: Sequence[Member]) -> str:
+        """Start the members, and wait until they run well.
+
+        Returns:
+            What does not run, for an automatic rollback with data. Undoing it would bring the damaged data back.
+
+        Raises:
+            Rejected: Any other rollback has met a member that does not run.
+        """
+        problems: dict[str, str] = {}
+        goes_on = history.is_responding and bool(rollback.restore)
+        async with aclosing(self._problems(rollback, members)) as found:
+            async for container_id, problem in found:
+                problems.setdefault(container_id, problem)
+                if not goes_on:
+                    break
+        if not problems:
+            return ""
+        states = [self._store.container(member.container_id) for member in members]
+        # A mount that has kept its newer data is a likely cause.
+        error = "; ".join((*problems.values(), *unrestored_mounts(states, rollback.restored_data, self._store.views)))
+        if not goes_on:
+            hint = "" if history.is_responding or rollback.detach else " (--detach does not wait for the containers)"
+            raise Rejected(Reason.SYSTEM, error + hint)
+        replaced = [state for state in states if state.container_id not in history.current.container_ids]
+        ordered = DependencyGraph(self._store.views.containers).in_start_order(replaced)
+        for state in (state for state in ordered if state.container_id in problems):
+            command = f"docker rollback --to {history.current.number} {state.name}"
+            return f"{error}. `{command}` returns only that container to its new version"
+        return error
+
+    async def _problems(self, rollback: Rollback, members: Sequence[Member]) -> AsyncGenerator[tuple[str, str], None]:
+        """Start the members, and yield the id and the problem of each watched one as soon as it has failed."""
+        store = self._store
         dependencies = DependencyWait(store, self._history.dependency_timeout_s, rollback.unwatched)
         for state in self._to_start(members, rollback.unwatched):
-            error_text = await dependencies.wait(state) or await self._start(state, cause)
-            if error_text and state.container_id not in rollback.unwatched:
-                raise self._failure(f"cannot start {state.name}: {error_text}", rollback)
-        if not rollback.detach and (problem := await self._check_health(members, rollback.unwatched)):
-            hint = "" if history.is_responding else " (use --detach to skip this check)"
-            raise self._failure(problem + hint, rollback)
-        return members
+            is_watched = state.container_id not in rollback.unwatched
+            if (unmet := await dependencies.wait(state)) and is_watched:
+                yield state.container_id, f"cannot start {state.name}: {unmet}"
+            if (error := await self._start(state, _cause(rollback))) and is_watched:
+                yield state.container_id, f"cannot start {state.name}: {error}"
 
-    def _failure(self, problem: str, rollback: Rollback) -> Rejected:
-        """Return the error for a target that does not run. A mount that has kept its newer data is a likely cause."""
-        states = [self._store.container(member.container_id) for member in rollback.wanted]
-        mounts = unrestored_mounts(states, rollback.restored_data, self._store.views)
-        return Rejected(Reason.SYSTEM, "; ".join((problem, *mounts)))
+        awaited = Services.of(members, store.views).awaited
+        watched = [
+            m for m in members if m.container_id not in rollback.unwatched and m.activity is not Activity.STOPPED
+        ]
+        timeout_s = self._history.now().timeout_ns // SECOND_NS
+        deadline = trio.current_time() + timeout_s + STAY_UP_S
+        while not rollback.detach:
+            is_late = trio.current_time() >= deadline
+            verdicts = set()
+            for member in watched:
+                state = store.container(member.container_id)
+                verdict, problem = judge_restored(
+                    member, state, self._history.now(), is_awaited=member.service in awaited
+                )
+                verdicts.add(verdict)
+                if verdict is Verdict.FAILED:
+                    yield member.container_id, problem
+                elif verdict is Verdict.UNTRIED and is_late:
+                    yield member.container_id, f"{problem} after {timeout_s} seconds (dependency-timeout)"
+            if is_late or Verdict.UNTRIED not in verdicts:
+                return
+            await trio.sleep(CHECK_INTERVAL_S)
 
     def _as_they_are(self, members: Sequence[Member]) -> tuple[Member, ...]:
         store = self._store
@@ -289,27 +343,8 @@ class RollbackWorkflow:
             return "" if error.reason is Reason.NOT_MODIFIED else error.message
         return ""
 
-    async def _check_health(self, members: Sequence[Member], unwatched: Collection[str]) -> str:
-        """Wait until the watched members run well or one has failed, and return the problem or ""."""
-        store = self._store
-        awaited = Services.of(members, store.views).awaited
-        watched = [m for m in members if m.container_id not in unwatched and m.activity is not Activity.STOPPED]
-        timeout_s = self._history.now().timeout_ns // SECOND_NS
-        deadline = trio.current_time() + timeout_s + STAY_UP_S
-        while True:
-            now = self._history.now()
-            problems = dict(
-                judge_restored(member, store.container(member.container_id), now, is_awaited=member.service in awaited)
-                for member in watched
-            )
-            if Verdict.FAILED in problems or Verdict.UNTRIED not in problems:
-                return problems.get(Verdict.FAILED, "")
-            if trio.current_time() >= deadline:
-                return f"{problems[Verdict.UNTRIED]} after {timeout_s} seconds (dependency-timeout)"
-            await trio.sleep(CHECK_INTERVAL_S)
-
     def _next_deployment(
-        self, history: HistoryState, rollback: Rollback, members: tuple[Member, ...]
+        self, history: HistoryState, rollback: Rollback, members: tuple[Member, ...], error: str
     ) -> BeginDeployment:
         """If only one container has gone back, the mixture takes the place of the deployment that ends."""
         views = self._store.views
@@ -320,10 +355,12 @@ class RollbackWorkflow:
         deployment = Deployment(
             number=history.next_number,
             lineage=(target if is_whole else history.current).lineage,
-            members=members,
+            # After an error, only the labelled services decide whether it becomes good.
+            members=tuple(replace(each, is_changed=each.is_changed and not error) for each in members),
             began_at=self._store.clock.now_ns(),
             boot_id=self._history.boot_id,
-            verdict=target.inherited_verdict if is_whole else Verdict.UNTRIED,
+            verdict=target.inherited_verdict if is_whole and not error else Verdict.UNTRIED,
+            rollback_error=error,
             left_out=target.left_out if has_all_data else (target.number, *target.left_out[-1:]),
         )
         saved = (

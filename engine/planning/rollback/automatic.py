@@ -111,13 +111,16 @@ def trigger_of(history: HistoryState, views: Views) -> Trigger | None:
     services = Services.of(current.members, views)
     changed = current.changed
     old = (target or current).services
-    triggers = []
+    failures: list[str] = []
+    with_data = False
     for service, label in {each.service: each.on_failure for each in current.members if each.is_labelled}.items():
         group = services._replace(labelled=[service]).essential(changed)
         if service in old and group & changed:
-            with_data = label is OnFailedUpdate.ROLLBACK_WITH_DATA
-            triggers += [Trigger(failure, with_data) for name, failure in failed.items() if name in group]
-    return max(triggers, key=lambda trigger: trigger.with_data, default=None)
+            failures += (failure for name, failure in failed.items() if name in group)
+        # Whichever service has failed, this one's old version must not get the data that the new one has migrated.
+        has_data = service in old or bool(target and target.snapshots)
+        with_data = with_data or (label is OnFailedUpdate.ROLLBACK_WITH_DATA and has_data and bool(group & changed))
+    return Trigger(failures[0], with_data) if failures else None
 
 
 def running_jobs(history: HistoryState, views: Views) -> list[str]:

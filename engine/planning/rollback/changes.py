@@ -151,6 +151,14 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
     yield from _redeploy_warnings(former, wanted, views)
 
 
+def unchanged_with_data(rollback: Rollback, changed: Collection[str]) -> Iterator[str]:
+    """Yield a sentence that names the services which lose their recent writes although they were not `changed`."""
+    restored = set(rollback.restored_volumes)
+    members = (member for member in rollback.wanted if member.service not in changed and restored & set(member.marked))
+    if names := sorted({member.service.rpartition("/")[2] for member in members}):
+        yield f"the data of these unchanged services goes back too: {abridged(names, _VARIABLES_MAX)}"
+
+
 def _switched_mounts(old: Sequence[ContainerState], new: Sequence[ContainerState]) -> Iterator[str]:
     """Yield a sentence for each path at which a container has another source than the one that it replaces."""
     replaced = {state.roles[0]: state for state in old}

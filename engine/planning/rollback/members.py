@@ -13,12 +13,12 @@ from engine.aggregates.deployment import Activity, Deployment, Hook, Member, Ver
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on, project_of
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.labels import on_failed_update
+from engine.aggregates.values.labels import excluded_paths, on_failed_update
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.aggregates.volume import VolumeState
 from engine.planning.container.status import has_completed, is_stopped
-from engine.planning.snapshot import has_own_files, marked_sources, outermost_folders
+from engine.planning.snapshot import has_own_files, marked_sources, outermost_folders, source_of
 from engine.planning.transactions import volume_names
 from engine.projections.views import Views
 
@@ -181,6 +181,19 @@ def with_hook_outcome(member: Member, views: Views, now_ns: int) -> Member:
         trouble = f"the pre_start hook of {member.name} {state.track_record.trouble}" if has_failed else ""
         hook = replace(hook, ended_at=now_ns, trouble=trouble)
     return replace(member, hook=hook)
+
+
+def without_excluded(ending: Deployment, labels: Mapping[str, Mapping[str, str]], views: Views) -> Deployment:
+    """Return a deployment that no longer marks what the new `labels` of its services exclude with `-PATH`."""
+
+    def marked(member: Member) -> tuple[VolumeName, ...]:
+        state = last_state(member.container_id, views)
+        paths = excluded_paths(labels.get(member.service, {}))
+        sources = (source_of(point, views) for point in (state.mounts if state else ()) if point.destination in paths)
+        excluded = {data.name for data in sources if data}
+        return tuple(name for name in member.marked if name not in excluded)
+
+    return replace(ending, members=tuple(replace(member, marked=marked(member)) for member in ending.members))
 
 
 def data_of(ending: Deployment, also_marked: Iterable[VolumeName], views: Views) -> list[VolumeState | Folder]:

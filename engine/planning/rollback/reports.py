@@ -14,8 +14,11 @@ NAMES_MAX = 10
 
 
 def rolled_back(history: HistoryState, response: Response) -> str:
-    """Describe an automatic rollback that has succeeded, without its notes."""
+    """Describe an automatic rollback that has begun a deployment, without its notes."""
+    after = history.numbered(response.number + 1)
+    error = after.open_rollback_error if after else ""
     sentences = [
+        error and f"{history.name} does not work after its rollback: {error}",
         response.outcome,
         f"The update of {history.name} has failed: {response.failure}",
         "It was rolled back",
@@ -30,8 +33,12 @@ def not_rolled_back(history: HistoryState, views: Views) -> str:
     response = next((each for each in history.responses if each.number == current.number), None)
     present = (state.container_id for state in views.containers.of_scope(history.scope))
     is_undone = history.blocked and history.current.consists_of(present)
+    if current.open_rollback_error and not history.rollback:
+        return rolled_back(history, history.responses[-1])
     if current.verdict is not Verdict.FAILED or history.rollback or is_undone:
         return ""
+    if response is not None and history.error and response.refusal == history.error:
+        return f"{response.refusal}. {what_runs(history, views)}. The update has failed: {current.failure}"
     if response is not None:
         reason = response.refusal
     elif current.on_failure is OnFailedUpdate.NONE:
@@ -42,11 +49,8 @@ def not_rolled_back(history: HistoryState, views: Views) -> str:
         reason = "the labelled service is new, or neither it nor a dependency is changed"
     else:
         return ""
-    # The error of a rollback that has failed says where the data is.
-    data = "" if response and history.error and history.is_data_restored else ", and no data went back"
-    return (
-        f"{what_runs(history, views)}{data}. The update has failed: {current.failure}. It was not rolled back: {reason}"
-    )
+    state = f"{what_runs(history, views)}, and no data went back"
+    return f"{state}. The update has failed: {current.failure}. It was not rolled back: {reason}"
 
 
 def what_runs(history: HistoryState, views: Views) -> str:

@@ -27,9 +27,9 @@ def next_lineage(history: HistoryState) -> tuple[int, ...]:
 
 
 def best(candidates: Sequence[Deployment]) -> Deployment | None:
-    """Return the first good deployment, or else the first untried one."""
-    ranked = (each for verdict in (Verdict.GOOD, Verdict.UNTRIED) for each in candidates if each.verdict is verdict)
-    return next(ranked, None)
+    """Return the first deployment that is good or has the data of a good one, or else the first untried one."""
+    good = [each for each in candidates if each.verdict is Verdict.GOOD or each.rollback_error]
+    return next(iter(good or [each for each in candidates if each.verdict is Verdict.UNTRIED]), None)
 
 
 def protected(history: HistoryState) -> list[Deployment]:

@@ -80,7 +80,7 @@ def outage_of(observed: Observation, deadline: int, now: Now) -> str:
     """Return why a labelled container is an error now, or "". Its recorded outage does not count."""
     state = observed.state
     record = observed.state.track_record
-    if not observed.is_awaited and (has_completed(state) or now.moment_of(record.completed_at) >= deadline):
+    if not observed.is_awaited and has_completed(state):
         return f"{state.name} has exited with code 0, but its label is for services that stay up"
     if now.at < deadline:
         return ""

@@ -84,10 +84,16 @@ def test_a_job_and_a_start_period_may_outlast_the_timeout(deploy: Deploy) -> Non
     assert site.condition("slow_job") == site.condition("outage") == ""
 
 
-@pytest.mark.parametrize("restart", ["no", "unless-stopped"])
-def test_an_exit_with_0_is_an_error_and_no_rollback(deploy: Deploy, restart: str) -> None:
+def test_a_labelled_service_that_keeps_exiting_with_0_is_rolled_back(deploy: Deploy) -> None:
+    site = deploy(paperless(), timeout_s=SHORT_S)
+    site.app["command"] = shell(MIGRATE)
+    assert "shop-app-1 has exited with code 0. It was rolled back" in site.upgrade(1)
+    site.check_first_version()
+
+
+def test_an_exit_with_0_without_a_restart_is_an_error_and_no_rollback(deploy: Deploy) -> None:
     site = deploy(paperless(), timeout_s=2)
-    site.app |= {"command": "true", "restart": restart}
+    site.app |= {"command": "true", "restart": "no"}
     assert "has exited with code 0" in site.upgrade(1)
     assert "`docker rollback shop` goes back to deployment 1" in site.engine.wait_for(lambda: site.condition("outage"))
     assert (site.engine.request("GET", "/health")[0], site.verdicts()) == (503, ["good", "untried"])

@@ -283,22 +283,69 @@ def test_without_a_snapshot_a_failed_update_is_only_reported(tell: Any) -> None:
     tell(story, is_marked=False)
 
 
+def break_old_app(shop: Shop) -> None:
+    machine, old_id = shop.world.machine, shop.world.state("shop-app-1").container_id
+    spawn = machine.spawn
+    machine.spawn = lambda key, behaviour, namespace: spawn(
+        key, Behaviour(after_s=1, code=1) if key[0] == old_id else behaviour, namespace
+    )
+
+
 @pytest.mark.slow
-def test_a_rollback_that_fails_is_reported_and_not_repeated(tell: Any) -> None:
+def test_a_rollback_without_data_that_fails_is_undone_and_not_repeated(tell: Any) -> None:
     async def story(shop: Shop) -> None:
-        machine, old_id = shop.world.machine, shop.world.state("shop-app-1").container_id
-        await shop.up(CRASHING)
-        spawn = machine.spawn
-        machine.spawn = lambda key, behaviour, namespace: spawn(
-            key, Behaviour(after_s=1, code=1) if key[0] == old_id else behaviour, namespace
-        )
+        break_old_app(shop)
+        await shop.up(replace(CRASHING, on_failure="rollback"))
         await trio.sleep(AMPLE_S)
         await shop.skip_time(60)
         report = (await reports(shop))[0]
-        assert "It was not rolled back: the rollback has failed: shop-app-1" in report
+        assert report.startswith("the rollback of shop has failed and was undone, so the former containers are back: ")
         assert "--detach" not in report, "nobody has run a command"
         assert len(events(shop, RollbackRequested)) == 1
-        assert any(each.startswith("the rollback failed: shop-app-1") for each in project_changes(shop.world, "shop"))
+        assert any("has failed and was undone" in each for each in project_changes(shop.world, "shop"))
+
+    tell(story)
+
+
+@pytest.mark.slow
+def test_restored_data_stays_if_the_old_version_fails_too_and_is_the_target_of_the_next_update(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, on_failure="rollback-with-data"))
+        await shop.skip_time(300)
+        break_old_app(shop)
+        await shop.up(replace(BAD, version=3))
+        await trio.sleep(AMPLE_S)
+        await shop.skip_time(2 * DAY_S)
+        (error,) = await shop.conditions("rollback")
+        assert error["Cause"].startswith("shop does not work after its rollback: shop-app-1 has exited with code 1")
+        assert "`docker rollback --to 3 shop-app-1`" in error["Cause"]
+        assert (error["Severity"], shop.data, (await shop.verdicts())[4]) == ("error", ORDERS, "failed")
+        assert (await shop.world.ask("GET", "/deployments/shop/progress?since=4")).json["Stage"] == "failed"
+
+        shop.write(ORDERS + 1)
+        await shop.up(replace(BAD, version=4))
+        await trio.sleep(2 * AMPLE_S)
+        assert (shop.data, events(shop, RollbackRequested)[-1].event.rollback.to) == (ORDERS + 1, 4)
+        await shop.up(ComposeFile(5, on_failure="rollback-with-data"))
+        await shop.skip_time(300)
+        assert await reports(shop) == []
+
+    tell(story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("version", "data"), [(2, 7), (3, ORDERS)])
+def test_the_data_goes_back_if_any_service_that_asks_for_it_is_changed(tell: Any, version: int, data: int) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others["shop-web-1"] = body_of("web", labels={LABEL: "rollback"})
+        await shop.up(ComposeFile(2, on_failure="rollback-with-data"))
+        await shop.skip_time(300)
+        shop.others["shop-web-1"] = body_of("web", Behaviour(after_s=1, code=1), labels={LABEL: "rollback"}, version=2)
+        await shop.up(ComposeFile(version, on_failure="rollback-with-data"))
+        shop.write(7)
+        (cause,) = await reports(shop)
+        assert running(shop) == (2, data)
+        assert ("the data of these unchanged services goes back too: db" in cause) == (data == ORDERS)
 
     tell(story)
 

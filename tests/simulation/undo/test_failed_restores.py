@@ -23,6 +23,7 @@ from tests.support.stories.updates import events
 __all__ = ["tell"]
 
 REPAIRED = 7
+UNDONE = "the rollback of shop has failed and was undone, so the former containers and data are back: "
 
 
 async def errors(shop: Shop) -> list[dict[str, str]]:
@@ -36,7 +37,7 @@ def test_a_rollback_whose_restore_fails_returns_to_the_former_state(tell: Any) -
         await shop.up(ComposeFile(2, "damage"))
         shop.world.machine.failing_restores = 1
         answer = await roll_back(shop, "with-data=1", status=500)
-        assert answer["message"].endswith("the former containers and data are back")
+        assert answer["message"].startswith(UNDONE)
         assert running(shop) == (2, DAMAGED)
         assert HALF_RESTORED in await snapshot_sizes(shop)
 
@@ -48,7 +49,7 @@ def test_a_folder_whose_restore_failed_is_left_alone_until_the_user_requests_a_r
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))
         shop.world.machine.failing_restores = 2
-        assert "also failed" in (await roll_back(shop, "with-data=1", status=500))["message"]
+        assert "could not be undone" in (await roll_back(shop, "with-data=1", status=500))["message"]
         shop.write(REPAIRED)
         await shop.skip_time(30 * DAY_S)
         (condition,) = await errors(shop)
@@ -140,7 +141,7 @@ def test_a_swap_that_keeps_failing_is_taken_back(tell: Any, after: bool) -> None
         await shop.up(ComposeFile(2, "damage"))
         shop.world.refuse("swap snapshot", SWAP_ATTEMPTS, after=after)
         answer = await roll_back(shop, "with-data=1", status=500)
-        assert answer["message"].endswith("the former containers and data are back")
+        assert answer["message"].startswith(UNDONE)
         assert running(shop) == (2, DAMAGED)
 
         snapshots = await snapshot_sizes(shop)
@@ -156,7 +157,7 @@ def test_a_volume_that_cannot_be_swapped_back_is_closed_until_a_restore_succeeds
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))
         shop.world.refuse("swap snapshot", 2 * SWAP_ATTEMPTS)
-        assert "also failed" in (await roll_back(shop, "with-data=1", status=500))["message"]
+        assert "could not be undone" in (await roll_back(shop, "with-data=1", status=500))["message"]
         await shop.skip_time(60)
         assert [each["Subject"] for each in await shop.conditions("restore")] == [shop.source]
         await shop.world.ask("POST", "/containers/shop-db-1/start", status=500)
@@ -214,7 +215,7 @@ def test_a_rollback_that_cannot_stop_one_container_starts_the_others_again(tell:
 
         runtime.signal = refuse_for_the_database
         answer = await roll_back(shop, "with-data=1", status=500)
-        assert answer["message"].endswith("shop-db-1 is still being stopped")
+        assert "shop-db-1 is still being stopped)" in answer["message"]
         assert running(shop) == (2, DAMAGED)
         assert await shop.conditions("stuck")
         runtime.signal = send_signal
@@ -228,7 +229,7 @@ def test_a_rollback_overwrites_a_volume_that_is_a_mount_and_takes_a_failure_back
         await shop.up(ComposeFile(2, "damage"))
         shop.world.machine.failing_restores = 1
         answer = await roll_back(shop, "with-data=1", status=500)
-        assert answer["message"].endswith("the former containers and data are back")
+        assert answer["message"].startswith(UNDONE)
         assert running(shop) == (2, DAMAGED)
         await roll_back(shop, "with-data=1&to=1")
         assert running(shop) == (1, ORDERS)

@@ -134,10 +134,8 @@ def test_a_rollback_whose_target_crashes_is_reverted_with_its_data(tell: Any, co
             return spawn(key, Behaviour(after_s=2, code=code) if key[0] == old_id else behaviour, namespace)
 
         machine.spawn = spawn_broken
-        assert (
-            f"shop-app-1 {error} (use --detach to skip this check); the former"
-            in (await roll_back(shop, "with-data=1", 500))["message"]
-        )
+        message = (await roll_back(shop, "with-data=1", 500))["message"]
+        assert f"the former containers and data are back: shop-app-1 {error} (--detach does not wait" in message
         assert running(shop) == (2, DAMAGED)
         assert list(await shop.verdicts()) == [1, 2]
 

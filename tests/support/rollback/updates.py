@@ -16,6 +16,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.deployment import RollbackRequested, RolledBack
 from engine.aggregates.values.container.compose import SERVICE_LABEL
 from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL
 
 OBSERVATION_S, TIMEOUT_S = 6, 30
 LONG_S = TIMEOUT_S + 8
@@ -100,13 +101,22 @@ def check_trouble_at_rollbacks(log: Sequence[Recorded], essential: Collection[st
     `step` has the position of the log after which the clock was set, and by how many ns.
     """
     names: dict[str, str] = {}
+    always_up: set[str] = set()
     troubled_until: dict[str, float] = {}
     for recorded in log:
         key = recorded.key
         now_s = (recorded.time_ns - (step[1] if recorded.position > step[0] else 0)) / 1e9
         match recorded.event:
-            case e.ContainerCreated(config=config):
+            case e.ContainerCreated(config=config, host=host):
                 names[key] = (config.labels or {}).get(SERVICE_LABEL, "")
+                if (
+                    config.labels
+                    and ON_FAILED_UPDATE_LABEL in config.labels
+                    and host.restart_policy.name == "unless-stopped"
+                ):
+                    always_up.add(key)
+            case e.ContainerExited(exit_code=0, lost=False) if key in always_up:
+                troubled_until[key] = float("inf")
             case e.ContainerExited(exit_code=0) | e.ContainerExited(lost=True) | e.ContainerRemoved():
                 troubled_until.pop(key, None)
             case e.ContainerHealthReported(status=HealthStatus.HEALTHY):

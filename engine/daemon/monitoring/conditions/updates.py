@@ -65,12 +65,13 @@ def _rolled_back(history: HistoryState, now: Now) -> Iterator[Condition]:
     for response in history.responses[-1:]:
         later = (each for each in history.deployments if each.number > response.number and each.is_update)
         is_over = now.at - now.moment_of(response.at) >= SHOWN_NS or any(each.verdict is Verdict.GOOD for each in later)
-        if not response.refusal and not is_over:
+        is_down = bool(history.current.open_rollback_error)
+        if not response.refusal and (is_down or not is_over):
             more = " for more warnings" if len(response.notes) > reports.NAMES_MAX else ""
             yield Condition(
                 kind="rollback",
                 subject=f"{history.name}/{response.number}",
-                severity=Severity.WARNING,
+                severity=Severity.ERROR if is_down else Severity.WARNING,
                 cause=". ".join((reports.rolled_back(history, response), *response.notes[: reports.NAMES_MAX])),
                 remedy=f"See `docker why {history.name}`{more}.",
             )
