@@ -103,6 +103,7 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
                 "Stage": stage.value,
                 "Message": message,
                 "Deployment": upgrades.last_attempt(name),
+                "Interrupted": upgrades.has_stopped_containers(name),
                 "EngineStartedAt": started_at,
             }
         )

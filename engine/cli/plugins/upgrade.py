@@ -168,8 +168,10 @@ class _Run:
             # An orphan may be the former name of a service that is left out. This also overrides Compose's variable.
             options = ["--remove-orphans=false", *advice["Services"]]
         code = _up(client, self._compose, name, advice["EngineStartedAt"], options)
-        is_unstarted = code and _ask_patiently(client, "GET", _path(name, "progress"))["Deployment"] == before
-        if is_unstarted and running.keys() - _running_services(client, name).keys():
+        progress = _ask_patiently(client, "GET", _path(name, "progress"))
+        # Compose cannot repeat an `up` that was killed after it had disconnected a container from a changed network.
+        has_stopped = progress["Interrupted"] or running.keys() - _running_services(client, name).keys()
+        if code and has_stopped and progress["Deployment"] == before:
             raise CommandError(f"{_bring_back(client, name, before)} {_failure('up', code)}")
         result = _wait_for_verdict(client, name, before)
         if result["Stage"] != "good":

@@ -63,7 +63,7 @@ from engine.planning.rollback.members import (
 )
 from engine.planning.rollback.observations import Now, observe, recent_trouble_of
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
-from engine.planning.rollback.unmarked import UnmarkedMount, unmarked_mounts, wants_data
+from engine.planning.rollback.unmarked import UnmarkedMount, shared_fate_warnings, unmarked_mounts, wants_data
 from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
 from engine.planning.snapshot import marked_sources, sources_of
 from engine.reactors.settings import LiveSettings
@@ -172,9 +172,10 @@ class DeploymentHistory:
         in_scope = self._store.views.containers.of_scope(created.scope)
         if not any(map(wants_data, (created, *in_scope))) or not self.is_tracked(created):
             return []
-        others = (state for state in self._containers(created.scope) if service_of(state.config.labels) != service)
+        others = [state for state in self._containers(created.scope) if service_of(state.config.labels) != service]
         mounts = await self.unmarked([created, *others])
-        return [f"{mount.advice}." for mount in mounts if wants_data(created) or mount.service == service]
+        unmarked = (f"{mount.advice}." for mount in mounts if wants_data(created) or mount.service == service)
+        return [*unmarked, *shared_fate_warnings(created, others, self._store.views)]
 
     def prune_commands(self, state: ContainerState) -> tuple[ReportMembers, ...]:
         """Return the commands for the transaction in which a prune removes a container."""

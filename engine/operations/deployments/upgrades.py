@@ -8,7 +8,7 @@ from typing import NamedTuple
 import trio
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import Findings, HistoryState, ReportUpgrade
+from engine.aggregates.deployment import Deployment, Findings, ReportUpgrade
 from engine.aggregates.values.container.compose import service_of
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SKIP, SNAPSHOT_LABEL
 from engine.drivers.interfaces.snapshots import Progress
@@ -19,7 +19,8 @@ from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.findings import not_updated, notes_on
-from engine.planning.rollback.members import data_of
+from engine.planning.rollback.interruptions import interrupted
+from engine.planning.rollback.members import data_of, without_excluded
 from engine.planning.rollback.upgrades import Stage, Upgrade, UpgradeProgress, UpgradeRequest, progress_of
 from engine.planning.snapshot import data_in, writes_to
 
@@ -88,7 +89,8 @@ class UpgradeOperations:
         has_snapshot = any(request.services[service].labels.get(SNAPSHOT_LABEL) != SKIP for service in upgrade.changed)
         if has_snapshot and not refusal and not request.dry_run:
             try:
-                await self._try_snapshot(history, {f"{name}/{service}" for service in upgrade.changed}, cause)
+                labels = {f"{name}/{service}": request.services[service].labels for service in upgrade.changed}
+                await self._try_snapshot(without_excluded(history.current, labels, views), labels.keys(), cause)
             except (Rejected, DriverError) as error:
                 refusal = f"the snapshot cannot be taken: {error.message}"
         return advice._replace(
@@ -100,10 +102,9 @@ class UpgradeOperations:
             notes=list(notes_on(upgrade.broken)),
         )
 
-    async def _try_snapshot(self, history: HistoryState, changed: Collection[str], cause: Cause) -> None:
+    async def _try_snapshot(self, current: Deployment, changed: Collection[str], cause: Cause) -> None:
         """Take a snapshot and remove it, because only a copy shows that every file can be read and has room."""
         views = self._store.views
-        current = history.current
         sources = await self._snapshots.existing(data_of(current, (), views), required=current.marked)
         if not self._can_pause:  # The data can be copied only after the update has stopped its writers.
             for state in views.containers:
@@ -133,6 +134,11 @@ class UpgradeOperations:
     def last_attempt(self, name: str) -> int:
         """Return the number of a project's current deployment, or of a later update whose snapshot has failed."""
         return self._history.state(f"project/{name}").next_number - 1
+
+    def has_stopped_containers(self, name: str) -> bool:
+        """Return whether an update has stopped containers that it has neither replaced nor started again."""
+        states = interrupted(self._history.state(f"project/{name}"), self._store.views, self._history.now())
+        return any(state.has_been_started for state in states)
 
     async def report(self, name: str, failure: str, findings: Findings, cause: Cause) -> None:
         """Record the end of a run. `failure` is "" if it has succeeded."""

@@ -7,10 +7,12 @@ from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.labels import SNAPSHOT_LABEL, OnFailedUpdate, excluded_paths, on_failed_update
-from engine.aggregates.values.volume.folders import Data, is_within
+from engine.aggregates.values.volume.folders import Data, is_within, parse_data
+from engine.lib.printable import abridged
 from engine.planning.rollback.essential import Services
 from engine.planning.rollback.members import member_of
-from engine.planning.snapshot import has_own_files, marked_sources, source_of
+from engine.planning.rollback.parts import parts_of
+from engine.planning.snapshot import has_own_files, marked_sources, source_of, sources_of
 from engine.projections.views import Views
 
 
@@ -64,6 +66,23 @@ def unmarked_mounts(containers: Sequence[ContainerState], views: Views) -> Itera
             if point.rw and data and data not in settled and not any(is_within(data, other) for other in marked):
                 settled.add(data)
                 yield UnmarkedMount(member.service, point.destination, data, _can_be_marked(data, views))
+
+
+def shared_fate_warnings(created: ContainerState, others: Sequence[ContainerState], views: Views) -> Iterator[str]:
+    """Yield a warning if a new container has `rollback-with-data`, and so has another part of its project."""
+    containers = [created, *others]
+    members = [member_of(state, views) for state in containers] if wants_data(created) else []
+    needs = Services.of(members, views).needs
+    mounts = {member.service: sources_of(state, views) for member, state in zip(members, containers, strict=False)}
+    marked = [parse_data(name) for member in members for name in member.marked]
+    parts = parts_of({service: needs.get(service, ()) for service in mounts}, mounts, marked)
+    apart = {service for part in parts if members[0].service not in part for service in part}
+    with_data = (each for each in members if each.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA)
+    if names := sorted({each.service.rpartition("/")[2] for each in with_data if each.service in apart}):
+        problem = (
+            f"A rollback of {members[0].service.rpartition('/')[2]} also takes back the data of {abridged(names, 10)}"
+        )
+        yield f"{problem}, because they are one project. To keep them apart, use one project for each application."
 
 
 def _can_be_marked(data: Data, views: Views) -> bool:

@@ -289,7 +289,7 @@ def _obstacle(history: HistoryState, essential: Sequence[Observation], views: Vi
     if not present or not present <= current.container_ids:
         return "containers were removed, or created and not started"
     if current.verdict is Verdict.GOOD:
-        return ""
+        return next((f"{state.name} was stopped and not started" for state in interrupted(history, views, now)), "")
     if is_remainder(history):
         return "a failed service was removed or renamed"
     if reason := intervention(essential):
@@ -302,5 +302,4 @@ def _obstacle(history: HistoryState, essential: Sequence[Observation], views: Vi
             return outage
         if is_stopped(each.state):
             return f"{each.member.name} is not running"
-    looping = (each for each in essential if each.member.outage and each.state.track_record.completed_at)
-    return next((each.member.outage for each in looping), "")
+    return ""

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.support.audit import events_of
 from tests.support.engine import COMMAND_S
 from tests.support.rollback.site import (
     GATE,
@@ -96,6 +97,10 @@ def test_an_up_that_is_killed_before_its_first_start_is_interrupted_and_repaired
     os.kill(site.engine.json("/containers/shop-slow-1/json")["State"]["Pid"], signal.SIGKILL)
     assert "shop-app-1" in site.engine.wait_for(lambda: site.condition("interrupted"), COMMAND_S)
     slow["stop_signal"] = "SIGKILL"
+    if change == "network":  # Compose fails on the container that it has disconnected before.
+        assert "shop runs deployment 1 again" in site.upgrade(1)
+        assert running(site) == {"app", "db", "slow"}
+        site.engine.cli("kill", "shop-slow-1")
     site.upgrade(0)
     assert running(site) == {"app", "db", "slow"}
 
@@ -151,6 +156,13 @@ def test_restored_data_stays_if_the_old_cache_cannot_read_its_newer_dump(deploy:
 def test_an_exclusion_applies_to_the_update_that_adds_it(deploy: Deploy) -> None:
     site = deploy(shop())
     site.services["db"]["labels"] = {"ishmael.snapshot": "-/data"}
-    site.write()
-    site.compose("up", "-d")
-    assert site.engine.json("/snapshots") == []
+    site.upgrade(0)
+    assert not [each for each in events_of(site.engine) if each.kind == "snapshot"], "not even a trial snapshot"
+
+
+def test_up_warns_that_a_rollback_takes_back_the_data_of_other_applications(deploy: Deploy) -> None:
+    vault = service(labels=LABEL | {"ishmael.snapshot": "/vault"}, volumes=["media:/vault"])
+    site = deploy(shop(vault=vault))
+    assert "also takes back the data of" in site.warnings
+    break_app(site)
+    assert "the data of these unchanged services goes back too: db, vault" in site.upgrade(1)
