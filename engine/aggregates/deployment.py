@@ -115,6 +115,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         image: The name by which the settings refer to the image.
         mounted_image_ids: The images of its mounts of the type `image`, sorted.
         hook_images: The `Hook.images` of its `pre_start` hooks. Only a version that was taken back has them.
+        digests: The ids of all these images by their digests in registries. Only such a version has them, too.
     """
 
     service: str
@@ -123,6 +124,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     image_id: ImageID
     mounted_image_ids: tuple[ImageID, ...] = ()
     hook_images: Mapping[str, ImageID] = {}
+    digests: Mapping[str, ImageID] = {}
 
 
 class Hook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -357,6 +359,7 @@ class Hindrance(enum.Enum):
     PULL_FAILED = "pull failed"
     ROLLED_BACK = "rolled back"
     OTHER_SOURCE = "other source"
+    YOUNG = "young"
 
 
 class LeftOut(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -365,13 +368,34 @@ class LeftOut(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         service: Its name in the Compose file.
         part: The services that are left out with it, including itself.
-        detail: For `OTHER_SOURCE`, a clause with the path and both sources.
+        detail: A clause that names the image, or the path and both sources; "" if the reason says all.
+        until: For `YOUNG`, when the image will be old enough, in ns.
+        since: For `YOUNG`, when the part began to wait for this or an earlier image, in ns.
+        is_overdue: For `YOUNG`, the part has waited for three times the minimum age.
     """
 
     service: str
     reason: Hindrance
     part: tuple[str, ...] = ()
     detail: str = ""
+    until: int = 0
+    since: int = 0
+    is_overdue: bool = False
+
+
+class NewImage(msgspec.Struct, frozen=True, kw_only=True):
+    """An image of a service, by its name in the Compose file, for which the registry has another digest."""
+
+    service: str
+    image: str
+    digest: str
+
+
+class Sighting(msgspec.Struct, frozen=True, kw_only=True):
+    """The digest that a registry has given for a tag at every check since a time, which is in ns."""
+
+    digest: str
+    since: int
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -381,11 +405,15 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         skipped: Why it has left the whole project alone, such as "shop is down"; or "".
         stopped: The name of the container whose stop by a person is that reason, or "".
         left_out: The reasons for which it has left out parts.
+        is_dry_run: It has only asked the registries. The other fields say what a real run would do.
+        new_images: For a dry run, the images that services do not run yet, except those that were rolled back.
     """
 
     skipped: str = ""
     stopped: str = ""
     left_out: tuple[LeftOut, ...] = ()
+    is_dry_run: bool = False
+    new_images: tuple[NewImage, ...] = ()
 
 
 class DeploymentCommand(Command, frozen=True, kw_only=True):
@@ -426,6 +454,13 @@ class DropDeployment(DeploymentCommand, frozen=True, kw_only=True):
 
 class RespondToUpdate(DeploymentCommand, frozen=True, kw_only=True):
     response: Response
+
+
+class NoteUpgrade(DeploymentCommand, frozen=True, kw_only=True):
+    """Replace what is remembered for the next runs of `docker upgrade`."""
+
+    tags: Mapping[str, Sighting]
+    images: tuple[ImageID, ...]
 
 
 class ReportUpgrade(DeploymentCommand, frozen=True, kw_only=True):
@@ -506,8 +541,23 @@ class UpdateRespondedTo(Event, frozen=True, kw_only=True):
     response: Response
 
 
+class UpgradeNoted(Event, frozen=True, kw_only=True):
+    """`docker upgrade` has seen other digests in the registries, or has pulled or replaced images.
+
+    Attributes:
+        tags: The last sighting of each tag, by its name in the Compose file.
+        images: The existing images that it has pulled or replaced so far.
+    """
+
+    NAME: ClassVar[str] = "deployment.upgrade_noted"
+    tags: Mapping[str, Sighting] = {}
+    images: tuple[ImageID, ...] = ()
+
+
 class UpgradeEnded(Event, frozen=True, kw_only=True):
     """A run of `docker upgrade` has ended with another failure, or other findings, than the one before.
+
+    Dry runs are compared with each other, and so are real runs.
 
     Attributes:
         at: When it has ended, in ns.
@@ -577,6 +627,7 @@ DeploymentEvent = (
     | DeploymentDropped
     | DeploymentsEnded
     | UpdateRespondedTo
+    | UpgradeNoted
     | UpgradeEnded
     | UpdateChecked
     | RollbackRequested
@@ -591,6 +642,7 @@ DeploymentCommands = (
     | JudgeDeployment
     | DropDeployment
     | RespondToUpdate
+    | NoteUpgrade
     | ReportUpgrade
     | RequestRollback
     | ReportDataRolledBack
@@ -616,6 +668,7 @@ TRANSITIONS: dict[tuple[HistoryStatus, type[Event]], tuple[HistoryStatus, str]] 
     (S.DEPLOYED, DeploymentDropped): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentsEnded): (S.ABSENT, "user or deployments reactor"),
     (S.DEPLOYED, UpdateRespondedTo): (S.DEPLOYED, "deployments reactor"),
+    (S.DEPLOYED, UpgradeNoted): (S.DEPLOYED, "user"),
     (S.DEPLOYED, UpgradeEnded): (S.DEPLOYED, "user"),
     (S.ROLLING_BACK, UpgradeEnded): (S.ROLLING_BACK, "user"),
     (S.COMPENSATING, UpgradeEnded): (S.COMPENSATING, "user"),
@@ -644,6 +697,8 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         warnings: The warnings of the last rollback that has succeeded.
         upgrade_failure: Why the last `docker upgrade` that did not skip the project has failed, or "".
         last_upgrade: How the last `docker upgrade` has ended. Its time is that of the first run that ended so.
+        last_dry_run: How the last `docker upgrade --dry-run` has ended. It does not count for the two fields above.
+        noted: The tags and images that `docker upgrade` has noted.
     """
 
     scope: str
@@ -658,6 +713,8 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     warnings: tuple[str, ...] = ()
     upgrade_failure: str = ""
     last_upgrade: UpgradeEnded = UpgradeEnded()
+    last_dry_run: UpgradeEnded = UpgradeEnded()
+    noted: UpgradeNoted = UpgradeNoted()
 
     @property
     def name(self) -> str:
@@ -726,7 +783,11 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             return replace(state, responses=(*state.responses, event.response)[-RESPONSES_KEPT:])
         case UpdateChecked():
             return state
+        case UpgradeNoted():
+            return replace(state, noted=event)
         case UpgradeEnded():
+            if event.findings.is_dry_run:
+                return replace(state, last_dry_run=event)
             failure = state.upgrade_failure if event.findings.skipped else event.failure
             return replace(state, upgrade_failure=failure, last_upgrade=event)
         case RollbackRequested():
@@ -790,6 +851,9 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
             if not state.awaits_response or command.response.number != state.attempted.current.number:
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed")
             return (UpdateRespondedTo(response=command.response),)
+        case NoteUpgrade():
+            noted = UpgradeNoted(tags=command.tags, images=command.images)
+            return (noted,) if state.status is S.DEPLOYED and noted != state.noted else ()
         case ReportUpgrade():
             return _upgrade_ended(state, command)
         case RequestRollback():
@@ -816,7 +880,8 @@ def _upgrade_ended(state: HistoryState, command: ReportUpgrade) -> tuple[Event, 
             return ()
         raise Rejected(Reason.NOT_FOUND, f"the project {state.name} has no deployment")
     ended = UpgradeEnded(at=command.at, failure=command.failure, findings=command.findings)
-    return () if ended == replace(state.last_upgrade, at=command.at) else (ended,)
+    last = state.last_dry_run if command.findings.is_dry_run else state.last_upgrade
+    return () if ended == replace(last, at=command.at) else (ended,)
 
 
 def _changes(current: Deployment, members: tuple[Member, ...]) -> tuple[Event, ...]:

@@ -26,6 +26,7 @@ from engine.operations.container.files import ContainerFiles
 from engine.operations.container.logs import ContainerLogs
 from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
+from engine.operations.deployments.tags import TagChecks
 from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
@@ -85,7 +86,7 @@ def create_backends(
         undo=reactors.undo_operations,
         successors=_successor_remover(store, reactors, networks, volumes),
         deployments=reactors.deployments,
-        upgrades=UpgradeOperations(store, reactors.deployments, snapshots, can_pause=settings.config.can_pause),
+        upgrades=_upgrades(store, reactors, can_pause=settings.config.can_pause),
         supervisor=SupervisorOperations(store, reactors.deployments, drivers.runtime.is_outdated),
         rollbacks=reactors.rollbacks,
         retention=retention,
@@ -99,6 +100,13 @@ def create_backends(
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _upgrades(store: StateStore, reactors: Reactors, *, can_pause: bool) -> UpgradeOperations:
+    tags = TagChecks(store, reactors.images.queries, reactors.images.enforcer)
+    removals = ImageRemovals(store, reactors.images, reactors.retention, reactors.dry_runs)
+    snapshots = reactors.snapshot_operations
+    return UpgradeOperations(store, reactors.deployments, snapshots, tags, removals, can_pause=can_pause)
 
 
 def _successor_remover(

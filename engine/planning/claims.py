@@ -52,6 +52,8 @@ class Deleter(enum.Enum):
     """A prune with the filter `protected`, which names the objects."""
     CACHE = enum.auto()
     """The limits and prunes of the build cache, and `images-unused-for`. Undo does not keep what they delete."""
+    UPGRADE = enum.auto()
+    """`docker upgrade`, for the images that it has pulled or replaced. Undo keeps them."""
     UNDO_SPACE = enum.auto()
     UNDO_NUMBER = enum.auto()
     UNDO_AGE = enum.auto()
@@ -61,6 +63,7 @@ STOPPED_BY: dict[Deleter, tuple[Claim, ...]] = {
     Deleter.PRUNE: (Claim.IN_USE, Claim.LABEL),
     Deleter.PRUNE_OF_PROTECTED: (Claim.IN_USE,),
     Deleter.CACHE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED, Claim.UNDO),
+    Deleter.UPGRADE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED),
     Deleter.UNDO_SPACE: (Claim.IN_USE, Claim.ROLLBACK_TARGET),
     Deleter.UNDO_NUMBER: (Claim.IN_USE, Claim.ROLLBACK),
     Deleter.UNDO_AGE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED),

@@ -12,14 +12,14 @@ from engine.aggregates.deployment import Deployment, Findings
 from engine.aggregates.snapshot import SnapshotState
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
-from engine.api.http.responses import empty, json_response
+from engine.api.http.responses import json_response
 from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.api.serializers.times import rfc3339_nano
 from engine.lib.errors import Reason, Rejected
 from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.rollback.requests import DeploymentRow, RollbackOperations, RollbackOptions
 from engine.operations.swarm.access import SwarmAccess
-from engine.planning.rollback.upgrades import UpgradeRequest
+from engine.planning.rollback.wanted import UpgradeRequest
 
 
 class _ReportBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -77,7 +77,8 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
 
     @routes.post("/deployments/<name>/check")
     async def check(name: str) -> Response:
-        advice = await upgrades.check(name, await decode_body(request, UpgradeRequest), cause_of(request))
+        body = await decode_body(request, UpgradeRequest)
+        advice = await upgrades.check(name, body, credentials_by_registry(request), cause_of(request))
         return json_response(
             {
                 "Deployment": advice.deployment,
@@ -89,6 +90,9 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
                 "Failure": advice.failure,
                 "Notes": advice.notes,
                 "Findings": advice.findings,
+                "Registries": sorted(advice.registries),
+                "Answers": advice.answers,
+                "Pins": advice.pins,
                 "EngineStartedAt": rfc3339_nano(upgrades.engine_started_at),
             }
         )
@@ -111,8 +115,8 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
     @routes.post("/deployments/<name>/report")
     async def report(name: str) -> Response:
         body = await decode_body(request, _ReportBody, required=False)
-        await upgrades.report(name, Query.of(request).text("failure"), body.findings, cause_of(request))
-        return empty()
+        removed = await upgrades.report(name, Query.of(request).text("failure"), body.findings, cause_of(request))
+        return json_response({"RemovedImages": removed})
 
     @routes.delete("/deployments/<name>")
     async def forget(name: str) -> Response:

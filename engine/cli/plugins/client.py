@@ -51,10 +51,10 @@ class Client:
         with self.request(method, path, query, body) as response:
             return json.loads(response.read() or "null")
 
-    def post_json(self, path: str, document: object, query: Query | None = None) -> Any:
-        """Like `json`, for a request whose body is a JSON document."""
-        body = [json.dumps(document).encode()]
-        with self.request("POST", path, query, body, {"Content-Type": "application/json"}) as response:
+    def post_json(self, path: str, document: object, query: Query | None = None, registries: Sequence[str] = ()) -> Any:
+        """Like `json`, for a request whose body is a JSON document. It has the credentials for the `registries`."""
+        headers = {"Content-Type": "application/json", **registry_headers(registries, self._global_options)}
+        with self.request("POST", path, query, [json.dumps(document).encode()], headers) as response:
             return json.loads(response.read() or "null")
 
     def post_with_credentials(self, path: str, query: Query) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
@@ -13,6 +13,7 @@ _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\
 def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, object]:
     """Return what the engine needs to know of each service (`WantedService`)."""
     providers = {name for name, service in model["services"].items() if "provider" in service}
+    built = _built_images(model)
 
     def gets_settings_at_up(service: Mapping[str, Any]) -> bool:
         """Compose's command `config` does not hash those."""
@@ -22,10 +23,11 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, o
         name: {
             "Hash": "" if gets_settings_at_up(service) else hashes.get(name, ""),
             "Image": service.get("image", ""),
-            "MountedImages": [mount["source"] for mount in service.get("volumes", ()) if mount.get("type") == "image"],
+            "MountedImages": _mounted_images(service),
             "Mounts": _mounts(service, model.get("volumes", {})),
             "DependsOn": list(service.get("depends_on", ())),
             "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
+            **_pulls(service, built),
             "HasContainers": name not in providers and _replicas(service) != 0,
         }
         for name, service in model["services"].items()
@@ -34,13 +36,9 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, o
 
 def services_to_pull(model: Mapping[str, Any]) -> list[str]:
     """Return all services but those that run an image which another one builds. `--ignore-buildable` misses them."""
-    services = model["services"]
-    images = {
-        name: service.get("image", f"{model['name']}-{name}").removesuffix(":latest")
-        for name, service in services.items()
-    }
-    built = {images[name] for name, service in services.items() if "build" in service}
-    return [name for name, service in services.items() if "build" in service or images[name] not in built]
+    built = _built_images(model)
+    services = model["services"].items()
+    return [name for name, service in services if "build" in service or _short(service.get("image", "")) not in built]
 
 
 def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
@@ -54,6 +52,33 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
             text = json.dumps(network, separators=(",", ":"), ensure_ascii=False).translate(_GO_ESCAPES)
             hashes[key] = hashlib.sha256(_unescaped(text).encode()).hexdigest()
     return hashes
+
+
+def _built_images(model: Mapping[str, Any]) -> set[str]:
+    builders = ((name, service) for name, service in model["services"].items() if "build" in service)
+    return {_short(service.get("image", f"{model['name']}-{name}")) for name, service in builders}
+
+
+def _short(image: str) -> str:
+    return image.removesuffix(":latest")
+
+
+def _pulls(service: Mapping[str, Any], built: Collection[str]) -> dict[str, list[str]]:
+    """Return the images that `pull` always pulls for a service, and those that are pulled only if they are missing.
+
+    Source: `shouldPullImage` in Compose's pkg/compose/pull.go.
+    """
+    policy = service.get("pull_policy", "")
+    own = (service.get("image"), *(hook.get("image") for hook in service.get("pre_start", ())))
+    images = [image for image in own if image and policy != "never" and _short(image) not in built]
+    is_lazy = policy in ("missing", "if_not_present", "build")
+    refreshed = [image for image in images if not is_lazy or ":" not in _short(image).rpartition("/")[2]]
+    required = (*images, *(image for image in _mounted_images(service) if _short(image) not in built))
+    return {"Refreshed": refreshed, "Required": [image for image in required if image not in refreshed]}
+
+
+def _mounted_images(service: Mapping[str, Any]) -> list[str]:
+    return [mount["source"] for mount in service.get("volumes", ()) if mount.get("type") == "image"]
 
 
 def _mounts(service: Mapping[str, Any], volumes: Mapping[str, Any]) -> dict[str, str]:

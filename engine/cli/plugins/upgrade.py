@@ -15,7 +15,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, NoReturn
 from urllib.parse import quote
 
@@ -23,11 +23,14 @@ from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError, Query
 from engine.cli.plugins.output import print_warnings
 from engine.cli.plugins.plugin import Argument, Command, run_plugin
+from engine.lib.clock import SECOND_NS
+from engine.lib.gocompat.duration import parse_duration_with_days
 from engine.lib.printable import printable
 
 UP_ATTEMPTS = 3
 ENGINE_RETURN_S = 300
 """How long an engine that has gone during the update may take to come back."""
+MIN_AGE_NS_MAX = 3650 * 86_400 * SECOND_NS
 _SIGNALLED = 128
 """The docker CLI exits with more than this if a signal has ended its plugin."""
 _COMPOSE = "com.docker.compose."
@@ -92,26 +95,28 @@ class _Run:
         self._model = model
         self._arguments = arguments
         self.name: str = model["name"]
-        self.findings: object = {}
+        self.findings: object = _no_findings(arguments)
 
     def upgrade(self) -> None:
         """Update what can be updated, or say why the project is left alone. Only a good result returns."""
         request = self._request()
-        advice = self._check(request | {"DryRun": True})
-        if not advice["Leave"]:
-            failed_pulls = self._pull(advice["Selected"])
+        advice = self._check(request | {"Preview": True})
+        if advice["Selected"] and (request["DryRun"] or request["MinAge"]):
+            _say(f"Asking the registries about the images of {self.name}.")
+            advice = self._check(request | {"Preview": True, "Ask": True}, advice["Registries"])
+            request["Answers"] = advice["Answers"]
+        notes = advice["Notes"] if "Answers" in request else []
+        if advice["Selected"] and not request["DryRun"]:
+            failed_pulls = self._pull_pinned(advice["Pins"]) if request["MinAge"] else self._pull(advice["Selected"])
             self._build(advice["Selected"])
             advice = self._check(request | {"FailedPulls": failed_pulls})
         if advice["Leave"]:
             _say(f"Nothing was done, because {advice['Leave']}.")
             return
-        for note in advice["Notes"]:
+        for note in dict.fromkeys((*notes, *advice["Notes"])):
             _say(note)
-        if refusal := advice["Refusal"]:
-            raise CommandError(f"{self.name} runs as before. It was not updated: {refusal}.\n{advice['Failure']}")
         try:
-            if advice["Services"]:
-                self._deploy(advice)
+            (self._describe if request["DryRun"] else self._deploy)(advice)
         except CommandError as error:
             raise CommandError(f"{error}\n{advice['Failure']}") from error
         if advice["Failure"]:
@@ -129,10 +134,12 @@ class _Run:
             "Inactive": self._compose.inactive_services(model),
             "Only": self._arguments.service,
             "Retry": self._arguments.retry,
+            "DryRun": self._arguments.dry_run,
+            "MinAge": _min_age_ns(self._arguments.min_age),
         }
 
-    def _check(self, request: Mapping[str, object]) -> Any:
-        advice = self._client.post_json(_path(self.name, "check"), request)
+    def _check(self, request: Mapping[str, object], registries: Sequence[str] = ()) -> Any:
+        advice = self._client.post_json(_path(self.name, "check"), request, registries=registries)
         self.findings = advice["Findings"]
         return advice
 
@@ -148,15 +155,36 @@ class _Run:
         # Compose gives up at the first failure, and its exit code does not say which one that was.
         return [name for name in services if len(services) == 1 or pull(name)]
 
+    def _pull_pinned(self, pins: Mapping[str, Mapping[str, str]]) -> list[str]:
+        """Like `_pull`, by the digests that the engine has judged. That moves no tag."""
+
+        @cache
+        def can_pull(image: str, platform: str) -> bool:
+            return not _docker(self._client, "pull", "--quiet", *(("--platform", platform) if platform else ()), image)
+
+        platforms = {name: service.get("platform", "") for name, service in self._model["services"].items()}
+        return [name for name in pins if not all(can_pull(image, platforms[name]) for image in pins[name].values())]
+
     def _build(self, selected: Collection[str]) -> None:
         """Build what `up` builds in any case, but too late for the check of the images."""
         built = [name for name in selected if self._model["services"][name].get("pull_policy") == "build"]
         if built and (code := self._compose.run("build", *built)):
             raise CommandError(f"{self.name} runs as before. {_failure('build', code)}")
 
+    def _describe(self, advice: Mapping[str, Any]) -> None:
+        if advice["Refusal"]:
+            _say(f"A run would update nothing: {advice['Refusal']}.")
+        else:
+            _say(f"A run would update {', '.join(advice['Changed']) or 'nothing'}.")
+        _say("This was a dry run. Pulls, builds and the snapshot were not tried.")
+
     def _deploy(self, advice: Mapping[str, Any]) -> None:
         client = self._client
         name = self.name
+        if advice["Refusal"]:
+            raise CommandError(f"{name} runs as before. It was not updated: {advice['Refusal']}.")
+        if not advice["Services"]:
+            return
         before = advice["Deployment"]
         _say(f"Updating {', '.join(advice['Changed'])}." if advice["Changed"] else "No new version was found.")
         running = _running_services(client, name)
@@ -167,7 +195,9 @@ class _Run:
         if self._model["services"].keys() - set(advice["Services"]):
             # An orphan may be the former name of a service that is left out. This also overrides Compose's variable.
             options = ["--remove-orphans=false", *advice["Services"]]
-        code = _up(client, self._compose, name, advice["EngineStartedAt"], options)
+        if _min_age_ns(self._arguments.min_age):
+            options = ["--pull=never", *options]
+        code = _up(client, self._compose, name, advice, options)
         progress = _ask_patiently(client, "GET", _path(name, "progress"))
         # Compose cannot repeat an `up` that was killed after it had disconnected a container from a changed network.
         has_stopped = progress["Interrupted"] or running.keys() - _running_services(client, name).keys()
@@ -192,15 +222,33 @@ def _run(client: Client, arguments: Namespace) -> None:
     except CommandError as error:
         _record_failure(client, run, arguments, str(error).partition("\n")[0])
         raise
-    _patiently(partial(client.post_json, _path(run.name, "report"), {"Findings": run.findings}))
+    _tell_removals(_patiently(partial(client.post_json, _path(run.name, "report"), {"Findings": run.findings})))
 
 
-def _up(client: Client, compose: _Compose, name: str, engine_started_at: str, options: Sequence[str]) -> int:
+def _min_age_ns(text: str) -> int:
+    with suppress(ValueError):
+        if 0 <= (age_ns := parse_duration_with_days(text or "0")) <= MIN_AGE_NS_MAX:
+            return age_ns
+    raise CommandError(f"Nothing was changed. --min-age needs a duration of up to ten years, such as 3d or 12h: {text}")
+
+
+def _no_findings(arguments: Namespace) -> object:
+    return {"is_dry_run": arguments.dry_run}
+
+
+def _tell_removals(report: Mapping[str, Any]) -> None:
+    if count := len(report["RemovedImages"]):
+        _say(f"Removed {count} old image{'s' if count > 1 else ''}.")
+
+
+def _up(client: Client, compose: _Compose, name: str, advice: Mapping[str, Any], options: Sequence[str]) -> int:
     """Run `up`, and repeat it if a signal or the end of the engine has interrupted it. Return its exit code."""
+    engine_started_at = advice["EngineStartedAt"]
     for attempt in range(UP_ATTEMPTS):
         if attempt:
             _say("`docker compose up` was interrupted, and is repeated.")
         _wait_for_hooks(client, name)
+        _set_tags(client, advice["Pins"])
         if not (code := compose.run("up", "--detach", *options)):
             break
         before = engine_started_at
@@ -208,6 +256,17 @@ def _up(client: Client, compose: _Compose, name: str, engine_started_at: str, op
         if 0 < code <= _SIGNALLED and engine_started_at == before:
             break
     return code
+
+
+def _set_tags(client: Client, pins: Mapping[str, Mapping[str, str]]) -> None:
+    """Point the tags to the judged images. This is done last, because another project's pull may move them."""
+    for tag, image in {tag: image for images in pins.values() for tag, image in images.items()}.items():
+        if "@" not in tag and (code := _docker(client, "tag", image, tag)):
+            raise CommandError(f"`docker tag` has failed for {tag} with exit code {code}.")
+
+
+def _docker(client: Client, *words: str) -> int:
+    return subprocess.run([*client.docker, *words], stdout=subprocess.DEVNULL, check=False).returncode
 
 
 def _wait_for_hooks(client: Client, name: str) -> None:
@@ -283,10 +342,10 @@ def _patiently(request: Callable[[], Any]) -> Any:
 
 
 def _record_failure(client: Client, run: _Run | None, arguments: Namespace, failure: str) -> None:
-    body = {"Findings": run.findings if run else {}}
+    body = {"Findings": run.findings if run else _no_findings(arguments)}
     try:
         for project in [run.name] if run else arguments.project_name[-1:] or _projects_in_folder(client, arguments):
-            client.post_json(_path(project, "report"), body, {"failure": failure})
+            _tell_removals(client.post_json(_path(project, "report"), body, {"failure": failure}))
     except CommandError as error:
         print(f"The failure was not recorded: {printable(str(error))}", file=sys.stderr)
 
@@ -325,8 +384,10 @@ PLUGIN = Command(
         *_PROJECT_OPTIONS,
         Argument("--remove-orphans", "remove the containers of services that are no longer in the Compose file"),
         Argument("--retry", "deploy a version that was rolled back, or another source for a marked path"),
+        Argument("--dry-run", "only ask the registries, and say what is new and what would be left out"),
+        Argument("--min-age", "deploy an image only if its tag has had it for this long, such as 3d", "DURATION"),
     ),
-    examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry wiki",
+    examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry wiki\nupgrade --min-age 3d",
 )
 
 

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import Deployment, Findings, ReportUpgrade
+from engine.aggregates.deployment import Deployment, Findings, NoteUpgrade, ReportUpgrade, Verdict
 from engine.aggregates.values.container.compose import service_of
+from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SKIP, SNAPSHOT_LABEL
+from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.deployments.history import DeploymentHistory
+from engine.operations.deployments.tags import TagChecks
+from engine.operations.image.delete import ImageRemovals
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.findings import not_updated, notes_on
+from engine.planning.rollback.findings import not_asked, not_updated, notes_on
 from engine.planning.rollback.interruptions import interrupted
 from engine.planning.rollback.members import data_of, without_excluded
-from engine.planning.rollback.upgrades import Stage, Upgrade, UpgradeProgress, UpgradeRequest, progress_of
+from engine.planning.rollback.tags import Answer, Problem
+from engine.planning.rollback.upgrades import Stage, Upgrade, UpgradeProgress, progress_of
+from engine.planning.rollback.wanted import UpgradeRequest, old_images
 from engine.planning.snapshot import data_in, writes_to
 
 POLL_S = 0.5
@@ -38,31 +46,48 @@ class Advice(NamedTuple):
         selected: The services of the parts that the user has asked for.
         services: The selected services that are for `compose up`.
         changed: The services that it would add or replace.
+        broken: The services of the unchanged parts that are left out because they are in trouble.
         findings: What the run is to report at its end.
         refusal: Why the update must not begin, or "".
-        failure: Which parts are left out and why, if that fails the run; or "".
-        notes: Sentences about what is left out without a failure.
+        failure: What is left out or could not be asked, if that fails the run; or "".
+        notes: Sentences about the other findings.
+        registries: The host names of the registries that a check with `ask` would ask.
+        answers: The answers of the registries, for the next check.
+        pins: For each of `services`, the names with digests by which its images are pulled, by their names in the file.
     """
 
     deployment: int = 0
     selected: Collection[str] = ()
     services: Collection[str] = ()
     changed: Collection[str] = ()
+    broken: Collection[str] = ()
     findings: Findings = Findings()
     refusal: str = ""
     failure: str = ""
     notes: Sequence[str] = ()
+    registries: Collection[str] = ()
+    answers: Mapping[str, Answer] = {}
+    pins: Mapping[str, Mapping[str, str]] = {}
 
 
 class UpgradeOperations:
     """The requests of `docker upgrade`, by the name of a Compose project. Methods raise Rejected and DriverError."""
 
     def __init__(
-        self, store: StateStore, history: DeploymentHistory, snapshots: SnapshotOperations, *, can_pause: bool
+        self,
+        store: StateStore,
+        history: DeploymentHistory,
+        snapshots: SnapshotOperations,
+        tags: TagChecks,
+        image_removals: ImageRemovals,
+        *,
+        can_pause: bool,
     ) -> None:
         self._store = store
         self._history = history
         self._snapshots = snapshots
+        self._tags = tags
+        self._image_removals = image_removals
         self._can_pause = can_pause
 
     @property
@@ -70,8 +95,29 @@ class UpgradeOperations:
         """The time of this engine's start, in ns, by which a client notices that it was interrupted."""
         return self._history.timeline.origin
 
-    async def check(self, name: str, request: UpgradeRequest, cause: Cause) -> Advice:
-        """Find out which of its services a project may get now."""
+    async def check(
+        self, name: str, request: UpgradeRequest, credentials: Mapping[str, Credentials], cause: Cause
+    ) -> Advice:
+        """Find out which of its services a project may get now. `credentials` are by registry."""
+        views = self._store.views
+        scope = f"project/{name}"
+        errors: Sequence[str] = ()
+        if request.ask and (history := views.deployments.get(scope)):
+            upgrade = Upgrade(history, request, views, self._history.now())
+            names = upgrade.images.to_ask(upgrade.selected)
+            answers, errors = await self._tags.ask(scope, request, names, credentials, cause)
+            request = replace(request, answers=answers)
+        advice = await self._advise(name, request, cause)
+        findings = replace(advice.findings, is_dry_run=request.dry_run)
+        unreachable = [image for image, answer in request.answers.items() if answer.problem is Problem.UNREACHABLE]
+        if request.dry_run:
+            failure = not_asked(unreachable)
+        else:
+            failure = not_updated(name, findings.left_out, is_whole=not advice.services)
+        notes = (*errors, *notes_on(findings, advice.broken))
+        return advice._replace(findings=findings, failure=failure, notes=notes, answers=request.answers)
+
+    async def _advise(self, name: str, request: UpgradeRequest, cause: Cause) -> Advice:
         views = self._store.views
         scope = f"project/{name}"
         await self._history.observe(scope, cause)
@@ -80,27 +126,39 @@ class UpgradeOperations:
                 return Advice(findings=Findings(skipped=f"{name} is down"))
             return Advice(refusal=f"with undo turned off, only a project with {ON_FAILED_UPDATE_LABEL} gets a verdict")
         upgrade = Upgrade(history, request, views, self._history.now())
-        advice = Advice(history.current.number, upgrade.selected)
         if history.rollback:
-            return advice._replace(refusal="a rollback is in progress")
+            return Advice(history.current.number, refusal="a rollback is in progress")
         if findings := upgrade.reason_to_leave():
-            return advice._replace(findings=findings)
-        refusal = upgrade.refusal()
-        has_snapshot = any(request.services[service].labels.get(SNAPSHOT_LABEL) != SKIP for service in upgrade.changed)
-        if has_snapshot and not refusal and not request.dry_run:
-            try:
-                labels = {f"{name}/{service}": request.services[service].labels for service in upgrade.changed}
-                await self._try_snapshot(without_excluded(history.current, labels, views), labels.keys(), cause)
-            except (Rejected, DriverError) as error:
-                refusal = f"the snapshot cannot be taken: {error.message}"
-        return advice._replace(
+            return Advice(history.current.number, findings=findings)
+        advice = Advice(
+            deployment=history.current.number,
+            selected=upgrade.selected,
             services=upgrade.services,
             changed=upgrade.changed,
-            findings=Findings(left_out=upgrade.left_out),
-            refusal=refusal,
-            failure=not_updated(name, upgrade.left_out, is_whole=not upgrade.services),
-            notes=list(notes_on(upgrade.broken)),
+            broken=upgrade.broken,
+            findings=upgrade.findings(),
+            refusal=upgrade.refusal(),
+            registries={parse(image).domain for image in upgrade.images.to_ask(upgrade.selected)},
+            pins={service: upgrade.images.pins(service) for service in sorted(upgrade.services)},
         )
+        if request.preview or request.dry_run:
+            return advice
+        await self._note_images(scope, upgrade.images.pulled_or_replaced(upgrade.selected, upgrade.changed), cause)
+        has_snapshot = any(request.services[service].labels.get(SNAPSHOT_LABEL) != SKIP for service in upgrade.changed)
+        try:
+            if has_snapshot and not advice.refusal:
+                labels = {f"{name}/{service}": request.services[service].labels for service in upgrade.changed}
+                await self._try_snapshot(without_excluded(history.current, labels, views), labels.keys(), cause)
+        except (Rejected, DriverError) as error:
+            return advice._replace(refusal=f"the snapshot cannot be taken: {error.message}")
+        return advice
+
+    async def _note_images(self, scope: str, image_ids: Collection[str], cause: Cause) -> None:
+        """Add images to those that were pulled or replaced, and forget the removed ones."""
+        noted = self._history.state(scope).noted
+        images = filter(None, map(self._store.views.images.get, sorted({*noted.images, *image_ids})))
+        command = NoteUpgrade(scope=scope, tags=noted.tags, images=tuple(image.image_id for image in images))
+        await self._store.log.execute(command, cause=cause)
 
     async def _try_snapshot(self, current: Deployment, changed: Collection[str], cause: Cause) -> None:
         """Take a snapshot and remove it, because only a copy shows that every file can be read and has room."""
@@ -140,10 +198,18 @@ class UpgradeOperations:
         states = interrupted(self._history.state(f"project/{name}"), self._store.views, self._history.now())
         return any(state.has_been_started for state in states)
 
-    async def report(self, name: str, failure: str, findings: Findings, cause: Cause) -> None:
-        """Record the end of a run. `failure` is "" if it has succeeded."""
+    async def report(self, name: str, failure: str, findings: Findings, cause: Cause) -> list[ImageID]:
+        """Record the end of a run, and return the old images that are removed then. `failure` is "" for a success."""
         store = self._store
-        command = ReportUpgrade(
-            scope=f"project/{name}", at=store.clock.now_ns(), failure=failure[:FAILURE_LENGTH_MAX], findings=findings
-        )
+        scope = f"project/{name}"
+        failure = failure[:FAILURE_LENGTH_MAX]
+        command = ReportUpgrade(scope=scope, at=store.clock.now_ns(), failure=failure, findings=findings)
         await store.log.execute(command, cause=cause)
+        history = store.views.deployments.get(scope)
+        # A part that is left out for months must not keep the old images of the others.
+        has_deployed = not (findings.is_dry_run or findings.skipped) and (not failure or findings.left_out)
+        if not (has_deployed and history and history.current.verdict is Verdict.GOOD):
+            return []
+        removed = [each for each in old_images(history) if await self._image_removals.remove_superseded(each, cause)]
+        await self._note_images(scope, (), cause)
+        return removed

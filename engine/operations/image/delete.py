@@ -27,7 +27,7 @@ from engine.lib.gocompat.duration import parse_duration_with_days
 from engine.operations.dry_runs import DryRuns
 from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
-from engine.planning.claims import Claim
+from engine.planning.claims import Claim, Deleter
 from engine.planning.image.removal import Removal, RemovalPlans
 from engine.planning.prune import ImagePrune, children_first, is_prunable_image
 from engine.planning.undo import keeping
@@ -121,6 +121,16 @@ class ImageRemovals:
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._store, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
+
+    async def remove_superseded(self, image_id: str, cause: Cause) -> bool:
+        """Remove an image for `docker upgrade`, unless it has a tag or is needed. Return whether it is removed."""
+        images = self._store.views.images
+
+        def plan() -> Removal | None:
+            state = images.get(image_id)
+            return self._plans.of_unused(state, Deleter.UPGRADE) if state and images.is_dangling(image_id) else None
+
+        return {"Deleted": image_id} in await self._perform(plan, prune=False, cause=cause)
 
     async def _forget_unreachable_documents(self, cause: Cause) -> None:
         """Forget the indexes and manifests that only former names of images had, once undo has forgotten those."""

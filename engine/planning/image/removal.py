@@ -202,12 +202,12 @@ class RemovalPlans:
             return Conflict(state.image_id, message)
         return None
 
-    def of_unused(self, state: ImageState) -> Removal | None:
+    def of_unused(self, state: ImageState, deleter: Deleter = Deleter.PRUNE) -> Removal | None:
         """Plan the prune of an image with its names; None if it or another platform of those names is needed."""
         if self._images.is_gone(state.image_id):
             return None
         platforms = (state, *self.platforms_of(self._images.names_of(state.image_id).all))
-        is_unused = all(self._claims.allow(Deleter.PRUNE, (ObjectKind.IMAGE, image.image_id)) for image in platforms)
+        is_unused = all(self._claims.allow(deleter, (ObjectKind.IMAGE, image.image_id)) for image in platforms)
         return self.of_all_names(state) if is_unused else None
 
     def unused_tags(self, state: ImageState) -> list[str]:

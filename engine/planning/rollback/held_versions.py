@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Member, Version
+from engine.aggregates.values.ids import ImageID
 from engine.planning.rollback.essential import Services
 from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.observations import Now, recent_trouble_of
+from engine.planning.rollback.tags import digests_of
 from engine.projections.views import Views
 
 _BAD_COMMAND_CODES = (126, 127)
@@ -32,17 +34,23 @@ def held_back(
     causes = {service: services.with_dependencies([service]) & changed for service in failed | changed}
     suspects = {service for service in failed if causes[service]} or (troubled & changed) or changed
 
-    hook_images = {member.service: member.hook.images for member in ending if member.hook}
     combinations = set()
     for suspect in suspects:
         combination = {suspect} if suspect in changed else causes[suspect]
         has_run = any(_has_run(member, state) for member, state in states if member.service in combination)
         if has_run and not _has_host_failed(causes[suspect], states):
             combinations.add(tuple(sorted(combination)))
+    hooks = {member.service: member.hook.images for member in ending if member.hook}
     return tuple(
-        tuple(replace(newer[service], hook_images=hook_images.get(service, {})) for service in combination)
+        tuple(_completed(newer[service], hooks.get(service, {}), views) for service in combination)
         for combination in sorted(combinations)
     )
+
+
+def _completed(version: Version, hook_images: Mapping[str, ImageID], views: Views) -> Version:
+    """Add what a container does not tell. The digests identify the images also after their removal."""
+    image_ids = (version.image_id, *version.mounted_image_ids, *hook_images.values())
+    return replace(version, hook_images=hook_images, digests=digests_of(image_ids, views.images))
 
 
 def _versions(members: Iterable[Member], views: Views) -> dict[str, Version]:

@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-import msgspec
-
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Findings, Hindrance, HistoryState, LeftOut, Verdict, Version
@@ -26,56 +24,16 @@ from engine.planning.rollback.observations import Now, Observation, observe, tro
 from engine.planning.rollback.parts import parts_of
 from engine.planning.rollback.sources import Switch, switches
 from engine.planning.rollback.verdicts import deadline_of, is_remainder, outage_of
+from engine.planning.rollback.wanted import UpgradeRequest, WantedImages, WantedService
 from engine.planning.snapshot import normalized, resolved
 from engine.projections.views import Views
-
-
-class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A service as the Compose file has it.
-
-    Attributes:
-        hash: Its line of `docker compose config --hash`; "" if its containers would get another hash.
-        mounted_images: The sources of its mounts of the type `image`.
-        mounts: The names of its named volumes and the paths of its binds, by their paths in the container.
-        labels: Its labels that begin with `ishmael.`.
-        has_containers: It is neither scaled to 0 nor a provider.
-    """
-
-    hash: str = ""
-    image: str = ""
-    mounted_images: tuple[str, ...] = ()
-    mounts: dict[str, str] = {}
-    depends_on: tuple[str, ...] = ()
-    labels: dict[str, str] = {}
-    has_containers: bool = True
-
-
-class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What `docker upgrade` is to deploy.
-
-    Attributes:
-        services: The services of the active profiles.
-        networks: Compose's hash of each network that it manages, by the network's key in the file.
-        inactive: The services of inactive profiles, which `compose stop` and `compose down` leave as they are.
-        only: Update only the parts of these services, if there are any.
-        failed_pulls: The services with an image that could not be pulled.
-        retry: Allow versions that were rolled back, and other sources for marked paths.
-        dry_run: Take no trial snapshot.
-    """
-
-    services: dict[str, WantedService] = {}
-    networks: dict[str, str] = {}
-    inactive: tuple[str, ...] = ()
-    only: tuple[str, ...] = ()
-    failed_pulls: tuple[str, ...] = ()
-    retry: bool = False
-    dry_run: bool = False
 
 
 class Upgrade:
     """Compares a project with the services of its Compose file. Services have their names in that file.
 
     Attributes:
+        images: The images that the services would get.
         selected: The services of the parts that the user has asked for.
         left_out: The reasons for which some of these parts cannot be updated.
         broken: The services of the unchanged parts in trouble, if another part has something new. Compose gives up
@@ -93,6 +51,7 @@ class Upgrade:
         self._wanted = {name: service for name, service in request.services.items() if service.has_containers}
         states = filter(None, (last_state(member.container_id, views) for member in history.current.members))
         self._deployed = {_service_of(state): state for state in states}
+        self.images = WantedImages(history, request, views.images)
         self._outdated = set(filter(self._is_outdated, self._wanted))
 
         parts = [part for part in self._parts() if not request.only or set(part).intersection(request.only)]
@@ -122,6 +81,14 @@ class Upgrade:
             if _service_of(state) in essential and state.manually_stopped:
                 return Findings(skipped=f"{state.name} was stopped", stopped=state.name)
         return None
+
+    def findings(self) -> Findings:
+        """Return what a run that does not leave the project alone has found."""
+        if not self._request.dry_run:
+            return Findings(left_out=self.left_out)
+        held = {each.service for each in self.left_out if each.reason is Hindrance.ROLLED_BACK}
+        new_images = self.images.new_images((self.selected & self._wanted.keys()) - held)
+        return Findings(left_out=self.left_out, new_images=tuple(new_images))
 
     def refusal(self) -> str:
         """Return why `compose up` would fail for `services`, or would cut off the others; or ""."""
@@ -159,8 +126,7 @@ class Upgrade:
         left_out = partial(LeftOut, part=part)
         repeated = self._repeated(part)
         for name in part:
-            if name in self._request.failed_pulls:
-                yield left_out(service=name, reason=Hindrance.PULL_FAILED)
+            yield from self.images.hindrances(name, part)
             if self._request.retry:
                 continue
             if name in repeated:
@@ -206,15 +172,11 @@ class Upgrade:
         wanted = self._wanted[version.service]
         if wanted.hash and version.config_hash not in ("", wanted.hash):
             return False
-        if sorted(map(self._image_id, wanted.mounted_images)) != list(version.mounted_image_ids):
+        if sorted(map(self.images.id_of, wanted.mounted_images)) != list(version.mounted_image_ids):
             return False
-        if any(self._image_id(name) != image_id for name, image_id in version.hook_images.items()):
+        if any(self.images.id_of(name) != image_id for name, image_id in version.hook_images.items()):
             return False
-        return self._image_id(wanted.image or version.image) == version.image_id  # A built service needs no name.
-
-    def _image_id(self, name: str) -> str:
-        image = self._views.images.lookup(name)
-        return "" if image is None else image.image_id
+        return self.images.id_of(wanted.image or version.image) == version.image_id  # A built service needs no name.
 
 
 def _service_of(state: ContainerState) -> str:

@@ -11,8 +11,10 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials, Registry, RemoteManifest, SearchResult
 from engine.lib.errors import DriverError
+from engine.lib.gocompat import regexp
 
 CONFIG_BYTES_MAX = 8 << 20
+_DIGEST = regexp.compile(r"sha256:[0-9a-f]{64}")
 
 
 class RegistryQueries:
@@ -31,6 +33,11 @@ class RegistryQueries:
 
     async def manifest(self, reference: Reference, credentials: Credentials | None) -> RemoteManifest:
         return await self._registry.manifest(reference, credentials, to_pull=False)
+
+    async def digest(self, reference: Reference, credentials: Credentials | None) -> str:
+        """Return the digest of a tag. The manifest is downloaded only if the registry does not state its digest."""
+        stated = await self._registry.manifest_digest(reference, credentials)
+        return stated if _DIGEST.fullmatch(stated) else (await self.manifest(reference, credentials)).descriptor.digest
 
     async def config(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bytes:
         """Return the verified configuration of a remote image; b"" if there is none."""

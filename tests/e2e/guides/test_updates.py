@@ -25,11 +25,12 @@ BAD = "echo damaged > /config/pages; exit 1"
 
 
 def as_script(unit: str) -> str:
-    """Return what systemd would run for the instance `wiki` of a unit."""
+    """Return what systemd would run for the instance `wiki` of a unit, without its optional files."""
     prefixes = {"WorkingDirectory": "cd ", "EnvironmentFile": "set -a; . ", "ExecStart": ""}
     text = (ROOT / "deploy" / unit).read_text().replace("%i", "wiki").replace("\\\n", " ").replace("$$", "$")
     settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
-    return "(" + "; ".join(prefixes[key] + value for key, value in settings if key in prefixes) + ")"
+    required = ((key, value) for key, value in settings if key in prefixes and not value.startswith("-"))
+    return "(" + "; ".join(prefixes[key] + value for key, value in required) + ")"
 
 
 def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -> None:

@@ -65,7 +65,7 @@ def test_a_project_that_is_skipped_for_a_day_is_a_warning_unless_it_is_down(tell
 
         async def warnings_after(seconds: int) -> list[str]:
             advice = await ask("POST", "/deployments/shop/check", {}, status=200)
-            await ask("POST", "/deployments/shop/report", {"Findings": advice.json["Findings"]}, status=204)
+            await ask("POST", "/deployments/shop/report", {"Findings": advice.json["Findings"]}, status=200)
             await shop.skip_time(seconds)
             return [each["Cause"] for each in await shop.conditions("upgrade")]
 

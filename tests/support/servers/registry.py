@@ -146,6 +146,7 @@ def running_registry(
     tls: dict[str, object] | None = None,
     auth: dict[str, object] | None = None,
     port: int | None = None,
+    access_log: Path | None = None,
 ) -> Iterator[TestRegistry]:
     """Run a registry during the block.
 
@@ -156,13 +157,14 @@ def running_registry(
         tls: That section of its configuration.
         auth: That section of its configuration.
         port: Any free one by default.
+        access_log: A file that gets a line for each request, after its response.
     """
     binary = tool("docker-registry")
     directory.mkdir(parents=True, exist_ok=True)
     port = port or free_port()
     config: dict[str, object] = {
         "version": 0.1,
-        "log": {"level": "error", "accesslog": {"disabled": True}},
+        "log": {"level": "error", "accesslog": {"disabled": access_log is None}},
         "storage": {"filesystem": {"rootdirectory": str(directory / "data")}, "delete": {"enabled": True}},
         "http": {"addr": f"{host}:{port}", **({"tls": tls} if tls else {})},
         **({"auth": auth} if auth else {}),
@@ -175,11 +177,12 @@ def running_registry(
         name, password = next(iter(users.items()))
         authorization = "Basic " + base64.b64encode(f"{name}:{password}".encode()).decode()
     (directory / "config.json").write_text(json.dumps(config))  # JSON is YAML
-    process = subprocess.Popen(
-        [binary, "serve", str(directory / "config.json")],
-        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        env={"PATH": os.defpath, "GOGC": os.environ.get("GOGC", "")},
-    )  # fmt: skip
+    with open(access_log or os.devnull, "ab") as output:
+        process = subprocess.Popen(
+            [binary, "serve", str(directory / "config.json")],
+            stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.DEVNULL,
+            env={"PATH": os.defpath, "GOGC": os.environ.get("GOGC", "")},
+        )  # fmt: skip
     try:
         _await_port(host, port, process)
         yield TestRegistry(port, authorization, host)

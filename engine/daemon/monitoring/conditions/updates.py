@@ -14,6 +14,7 @@ from engine.lib.clock import SECOND_NS
 from engine.operations.deployments.history import DeploymentHistory
 from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import quiet_at, running_jobs, trigger_of
+from engine.planning.rollback.findings import overdue
 from engine.planning.rollback.interruptions import left_down
 from engine.planning.rollback.observations import Now, observe
 from engine.planning.rollback.upgrades import is_meant_to_run
@@ -56,6 +57,9 @@ def _upgrade(history: HistoryState, store: StateStore, now: Now) -> Iterator[Con
     elif history.upgrade_failure:
         cause = f"`docker upgrade` of {name} has failed: {history.upgrade_failure.removesuffix('.')}"
         remedy = "See its output. The next `docker upgrade` that succeeds ends this condition."
+    elif waiting := overdue(last.findings):
+        cause = f"In {name}, {waiting}"
+        remedy = "That tag moves too often for `--min-age`. Choose another tag or a lower age."
     else:
         return
     yield Condition(kind="upgrade", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)

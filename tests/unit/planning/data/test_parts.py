@@ -17,7 +17,8 @@ from engine.planning.rollback.held_versions import held_back
 from engine.planning.rollback.members import member_of
 from engine.planning.rollback.observations import Now
 from engine.planning.rollback.parts import parts_of
-from engine.planning.rollback.upgrades import Upgrade, UpgradeRequest, WantedService
+from engine.planning.rollback.upgrades import Upgrade
+from engine.planning.rollback.wanted import UpgradeRequest, WantedService
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import NEW, container, deployment, image, mount, put, service, volume
 

@@ -1,0 +1,156 @@
+"""`docker upgrade` with a real registry: `--dry-run`, `--min-age`, and the removal of old images."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from engine.aggregates.deployment import UpgradeEnded
+from engine.lib.clock import SECOND_NS
+from tests.support.audit import events_of
+from tests.support.images import ARCHITECTURE, busybox_layer, image_of
+from tests.support.network.neighbour_host import standing_in
+from tests.support.rollback.site import SERVE, Deploy, Site, service, shell
+from tests.support.servers.registry import running_registry
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+MIN_AGE = ("--min-age", "3d")
+
+
+class Releases:
+    """A project whose two applications run release 1 from a registry with a password. A release `bad` crashes."""
+
+    def __init__(self, site: Site, stack: ExitStack) -> None:
+        self.site = site
+        self.engine = site.engine
+        self.stop_registry = stack.close
+        self._log = site.folder / "access.log"
+        self.registry = stack.enter_context(
+            running_registry(site.folder / "registry", users={"ann": "secret"}, access_log=self._log)
+        )
+        self.engine.cli("login", "-u", "ann", "--password-stdin", self.registry.address, data="secret")
+        for name, settings in site.services.items():
+            del settings["pull_policy"]
+            settings["image"] = self.tag(name)
+            self.publish(name, "1")
+        site.upgrade(0)
+
+    def tag(self, name: str) -> str:
+        return f"{self.registry.address}/{name}"
+
+    def publish(self, name: str, release: str) -> str:
+        labels = {"release": release, "of": name}
+        image = image_of(busybox_layer(), Labels=labels, Env=["BAD=1"] if release == "bad" else [])
+        return self.registry.push_index(name, "latest", {f"linux/{ARCHITECTURE}": image})
+
+    def of(self, *names: str) -> list[str]:
+        """Return the releases of containers or images."""
+        return self.engine.out("inspect", "--format={{.Config.Labels.release}}", *names).split()
+
+    def running(self) -> list[str]:
+        return self.of("shop-app-1", "shop-vault-1")
+
+    def local(self, name: str) -> set[str]:
+        return set(self.of(*self.engine.out("images", "-aq", f"--filter=label=of={name}").split()))
+
+    def requests(self) -> set[str]:
+        """Return the method and the kind of the requests for manifests and blobs since the last call."""
+        self.registry.request("GET", "/end")
+        self.engine.wait_for(lambda: "/end" in self._log.read_text())
+        found = re.findall(r'"(\w+) /v2/\w+/(\w+)/', self._log.read_text())
+        self._log.write_text("")
+        return set(map(" ".join, found))
+
+    def skip_days(self, days: float) -> None:
+        self.engine.kill()  # A running engine would distrust the jump of its clock.
+        self.site.clock_offset.value += round(days * 86_400) * SECOND_NS
+        self.engine.start()
+
+
+@pytest.fixture
+def releases(deploy: Deploy) -> Iterator[Releases]:
+    script = f"env | grep -q BAD=1 && exit 1; {SERVE}"
+    labels = {"ishmael.on-failed-update": "rollback"}
+    site = deploy({name: service(script, labels=labels, restart="no") for name in ("app", "vault")})
+    with standing_in(site.engine.name), ExitStack() as stack:
+        yield Releases(site, stack)
+
+
+def test_a_dry_run_only_asks_and_records_each_new_image_once(releases: Releases) -> None:
+    site, engine = releases.site, releases.engine
+    releases.requests()
+    assert "A run would update nothing." in site.upgrade(0, "--dry-run")
+    assert releases.requests() == {"HEAD manifests"}
+
+    releases.publish("app", "bad")
+    assert "It was rolled back" in site.upgrade(1)
+    engine.cli("rmi", releases.tag("app"))
+    digest = releases.publish("vault", "2")
+    listings = (("images", "-a", "--digests", "--format={{.ID}} {{.Tag}} {{.Digest}}"), ("ps", "-aq"))
+    before = [engine.out(*words) for words in listings]
+    for _ in range(2):
+        report = site.upgrade(0, "--dry-run")
+    assert f"vault has a new image: {releases.tag('vault')} is {digest} now." in report
+    assert "A run would leave out app: app would get the version that was rolled back" in report
+    assert "A run would update vault." in report and "were not tried" in report
+    assert [engine.out(*words) for words in listings] == before
+    ended = [each.event.findings for each in events_of(engine) if isinstance(each.event, UpgradeEnded)]
+    assert [[new.digest for new in each.new_images] for each in ended if each.is_dry_run] == [[], [digest]]
+
+    releases.stop_registry()
+    assert "A registry could not be asked" in site.upgrade(1, "--dry-run")
+    assert "It was rolled back" in site.condition("upgrade")
+
+
+def test_a_young_image_waits_even_if_somebody_else_has_pulled_it(releases: Releases) -> None:
+    site, engine = releases.site, releases.engine
+    site.app["pull_policy"] = "always"
+    releases.publish("app", "2")
+    site.upgrade(0, "--dry-run")
+    releases.skip_days(2)
+    releases.publish("vault", "2")
+    assert re.search(r"Leaving out app until 2.* UTC: the image \S+ of app is too young", site.upgrade(0, *MIN_AGE))
+    assert releases.local("app") == releases.local("vault") == {"1"}
+
+    releases.skip_days(1)
+    releases.publish("app", "withdrawn")
+    engine.cli("pull", releases.tag("app"))
+    releases.publish("app", "2")
+    assert "Leaving out vault until" in site.upgrade(0, *MIN_AGE) and "Pulling" not in site.output
+    assert (releases.running(), releases.of(releases.tag("app"), releases.tag("vault"))) == (["2", "1"], ["2", "1"])
+
+    releases.skip_days(8)
+    releases.publish("vault", "3")
+    site.upgrade(0, *MIN_AGE)
+    assert "vault got no update since" in engine.wait_for(lambda: site.condition("upgrade"))
+    site.upgrade(0)
+    assert releases.running() == ["2", "3"]
+
+
+def test_the_image_of_a_hook_is_judged_and_a_digest_is_never_young(releases: Releases) -> None:
+    site = releases.site
+    site.app["pre_start"] = [{"image": releases.tag("hook"), "command": shell("true")}]
+    assert f"the image {releases.tag('hook')} of app is not in its registry" in site.upgrade(1, *MIN_AGE)
+    digest = releases.publish("hook", "1")
+    assert "Leaving out app until" in site.upgrade(0, *MIN_AGE)
+    site.app["pre_start"][0]["image"] += f"@{digest}"
+    assert "Updating app." in site.upgrade(0, *MIN_AGE)
+    assert releases.local("hook") == {"1"}
+
+
+def test_after_twelve_releases_only_the_images_of_kept_deployments_remain(releases: Releases) -> None:
+    site, engine = releases.site, releases.engine
+    engine.cli("pull", f"{releases.tag('other')}@{releases.publish('other', 'untagged')}")
+    engine.cli("tag", releases.tag("app"), "favourite")
+    for release in ("2", "bad", *map(str, range(4, 13))):
+        releases.publish("app", release)
+        site.upgrade(1 if release == "bad" else 0)
+    assert "Removed 1 old image." in site.output and len(site.verdicts()) == 7
+    assert releases.local("app") == {"1", *map(str, range(6, 13))}
+    assert releases.local("other") == {"untagged"}
+    releases.stop_registry()
+    engine.cli("rollback", "shop")
+    assert releases.running() == ["11", "1"]
