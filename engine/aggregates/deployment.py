@@ -416,6 +416,27 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     new_images: tuple[NewImage, ...] = ()
 
 
+class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A text for a person, and what has been told so far.
+
+    Attributes:
+        is_news: A webhook sends it. Otherwise it only replaces a text about a problem that has ended.
+        is_urgent: It says that something is to be done.
+        container_id: The container that has failed, or "".
+        outcome: Identifies the last outcome of an update, such as "4 good".
+        reasons: Identify why the last `docker upgrade` has failed.
+        sightings: Identify the new images that the last dry run has found, and its failure.
+    """
+
+    lines: tuple[str, ...] = ()
+    is_news: bool = False
+    is_urgent: bool = False
+    container_id: str = ""
+    outcome: str = ""
+    reasons: tuple[str, ...] = ()
+    sightings: tuple[str, ...] = ()
+
+
 class DeploymentCommand(Command, frozen=True, kw_only=True):
     scope: str
 
@@ -469,6 +490,10 @@ class ReportUpgrade(DeploymentCommand, frozen=True, kw_only=True):
     at: int
     failure: str
     findings: Findings = Findings()
+
+
+class TellOutcome(DeploymentCommand, frozen=True, kw_only=True):
+    report: Report
 
 
 class RequestRollback(DeploymentCommand, frozen=True, kw_only=True):
@@ -570,6 +595,13 @@ class UpgradeEnded(Event, frozen=True, kw_only=True):
     findings: Findings = Findings()
 
 
+class OutcomeTold(Event, frozen=True, kw_only=True):
+    """An update or a run of `docker upgrade` has an outcome, which this text tells a person."""
+
+    NAME: ClassVar[str] = "deployment.outcome_told"
+    report: Report
+
+
 class UpdateChecked(Event, frozen=True, kw_only=True):
     """Only in logs of version 0.4, where `skipped` says why an updater was not to run. It is ignored."""
 
@@ -629,6 +661,7 @@ DeploymentEvent = (
     | UpdateRespondedTo
     | UpgradeNoted
     | UpgradeEnded
+    | OutcomeTold
     | UpdateChecked
     | RollbackRequested
     | DataRolledBack
@@ -644,6 +677,7 @@ DeploymentCommands = (
     | RespondToUpdate
     | NoteUpgrade
     | ReportUpgrade
+    | TellOutcome
     | RequestRollback
     | ReportDataRolledBack
     | AbortRollback
@@ -672,6 +706,7 @@ TRANSITIONS: dict[tuple[HistoryStatus, type[Event]], tuple[HistoryStatus, str]] 
     (S.DEPLOYED, UpgradeEnded): (S.DEPLOYED, "user"),
     (S.ROLLING_BACK, UpgradeEnded): (S.ROLLING_BACK, "user"),
     (S.COMPENSATING, UpgradeEnded): (S.COMPENSATING, "user"),
+    (S.DEPLOYED, OutcomeTold): (S.DEPLOYED, "deployments reactor"),
     (S.DEPLOYED, UpdateChecked): (S.DEPLOYED, "version 0.4"),
     (S.DEPLOYED, RollbackRequested): (S.ROLLING_BACK, "user or deployments reactor"),
     (S.ROLLING_BACK, DataRolledBack): (S.ROLLING_BACK, "rollback workflow"),
@@ -699,6 +734,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         last_upgrade: How the last `docker upgrade` has ended. Its time is that of the first run that ended so.
         last_dry_run: How the last `docker upgrade --dry-run` has ended. It does not count for the two fields above.
         noted: The tags and images that `docker upgrade` has noted.
+        report: The last text for a person.
     """
 
     scope: str
@@ -715,6 +751,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     last_upgrade: UpgradeEnded = UpgradeEnded()
     last_dry_run: UpgradeEnded = UpgradeEnded()
     noted: UpgradeNoted = UpgradeNoted()
+    report: Report = Report()
 
     @property
     def name(self) -> str:
@@ -781,6 +818,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             return initial(state.scope)
         case UpdateRespondedTo():
             return replace(state, responses=(*state.responses, event.response)[-RESPONSES_KEPT:])
+        case OutcomeTold():
+            return replace(state, report=event.report)
         case UpdateChecked():
             return state
         case UpgradeNoted():
@@ -856,6 +895,8 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
             return (noted,) if state.status is S.DEPLOYED and noted != state.noted else ()
         case ReportUpgrade():
             return _upgrade_ended(state, command)
+        case TellOutcome():
+            return (OutcomeTold(report=command.report),) if state.status is S.DEPLOYED else ()
         case RequestRollback():
             check_idle(state)
             if state.numbered(command.rollback.to) is None:

@@ -112,7 +112,7 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "exec.kill drift.check deployment.check supervisor.replace swarm.leave swarm.unlock",
+        "exec.kill drift.check deployment.check deployment.run supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),
     DELETING,

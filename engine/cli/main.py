@@ -89,6 +89,11 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
 
             finish_upgrade.run(arguments, config)
             return 0
+        if arguments.command == "test-webhook":
+            from engine.cli import webhook_check
+
+            webhook_check.run(arguments.name, config)
+            return 0
         reexec_if_rootless(config, read_only=arguments.command == "dry-run")
         from engine.cli import maintenance
 

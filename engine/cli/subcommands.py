@@ -27,6 +27,7 @@ def parser() -> argparse.ArgumentParser:
     _add_erase(commands.add_parser)
     _add_dry_run(commands.add_parser)
     _add_finish_upgrade(commands.add_parser)
+    _add_test_webhook(commands.add_parser)
     _add_migrations(commands.add_parser)
     _add_import_docker(commands.add_parser)
     _add_restore(commands.add_parser)
@@ -84,6 +85,16 @@ def _add_finish_upgrade(add_parser: AddParser) -> None:
     )
     command.add_argument("--dry-run", action="store_true", help="only say what would be restarted or lost")
     command.add_argument("--force", action="store_true", help="do not ask")
+
+
+def _add_test_webhook(add_parser: AddParser) -> None:
+    command = _add_with_engine_options(
+        add_parser,
+        "test-webhook",
+        "NAME [ENGINE OPTION]...",
+        "Send a test message to a webhook of the configuration file, and print the receiver's answer.",
+    )
+    command.add_argument("name", metavar="NAME", help="the webhook's name")
 
 
 def _add_migrations(add_parser: AddParser) -> None:

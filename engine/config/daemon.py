@@ -9,6 +9,7 @@ engine does anyway. An ignored setting would mislead the administrator.
 
 from __future__ import annotations
 
+import enum
 import ipaddress
 import urllib.parse
 from collections.abc import Mapping
@@ -65,6 +66,20 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
     runtime_args: tuple[str, ...] = ()
 
 
+class TextFormat(enum.Enum):
+    """A service to which a webhook can send texts for people."""
+
+    NTFY = "ntfy"
+    GOTIFY = "gotify"
+    SLACK = "slack"
+    DISCORD = "discord"
+    TELEGRAM = "telegram"
+
+
+_HeaderName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]+\Z")]
+_HeaderValue = Annotated[str, msgspec.Meta(pattern=r"^[!-~]([ -~]*[!-~])?\Z")]
+
+
 class Webhook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A receiver of the engine's events.
 
@@ -73,12 +88,18 @@ class Webhook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         url: An HTTP endpoint or a file.
         filters: The filters that select the events, as in `docker events`.
         secret: The key that signs deliveries; "" for none.
+        format: The service that gets texts instead of events, or None.
+        headers: More headers for each request, such as `Authorization`.
+        output: Whether a text may have the last output of a failed container.
     """
 
     name: Annotated[str, msgspec.Meta(pattern=r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,99}\Z")]
     url: Annotated[str, msgspec.Meta(pattern=r"^(https?://|file:///)[^\s\x00]+\Z")]
     filters: Mapping[str, tuple[str, ...]] = {}
     secret: str = ""
+    format: TextFormat | None = None
+    headers: Mapping[_HeaderName, _HeaderValue] = {}
+    output: bool = False
 
 
 DEFAULT_ADDRESS_POOLS = (
@@ -301,6 +322,8 @@ def validate(config: DaemonConfig) -> DaemonConfig:
         split_host(f"tcp://{config.metrics_addr}")
     if len({hook.name for hook in config.webhooks}) < len(config.webhooks):
         raise ConfigError("two webhooks have the same name")
+    for hook in config.webhooks:
+        _validate_webhook(hook)
     for mirror in config.registry_mirrors:
         _validate_mirror(mirror)
     for address in (config.ip, *config.dns, *config.host_gateway_ips):
@@ -406,6 +429,15 @@ def _validate_labels(labels: tuple[str, ...]) -> None:
             raise ConfigError(f"bad attribute format: {label}")
         if seen.setdefault(key, value) != value:
             raise ConfigError(f"conflict labels for {key}={value} and {key}={seen[key]}")
+
+
+def _validate_webhook(hook: Webhook) -> None:
+    if hook.format and hook.filters:
+        raise ConfigError(f"the webhook {hook.name} has a format, so it gets texts, which have no filters")
+    if hook.output and not hook.format:
+        raise ConfigError(f"the webhook {hook.name} has no format, so it gets events, which have no output")
+    if hook.format is TextFormat.TELEGRAM and "chat_id=" not in hook.url:
+        raise ConfigError(f"the URL of the webhook {hook.name} must end in /sendMessage?chat_id=ID")
 
 
 def _validate_mirror(mirror: str) -> None:

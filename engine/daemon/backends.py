@@ -106,7 +106,9 @@ def _upgrades(store: StateStore, reactors: Reactors, *, can_pause: bool) -> Upgr
     tags = TagChecks(store, reactors.images.queries, reactors.images.enforcer)
     removals = ImageRemovals(store, reactors.images, reactors.retention, reactors.dry_runs)
     snapshots = reactors.snapshot_operations
-    return UpgradeOperations(store, reactors.deployments, snapshots, tags, removals, can_pause=can_pause)
+    return UpgradeOperations(
+        store, reactors.deployments, snapshots, tags, removals, reactors.reporter, can_pause=can_pause
+    )
 
 
 def _successor_remover(

@@ -149,9 +149,12 @@ class Engine:
                 yield self
                 return
             self._settings.applies_restart_policies = applies_restart_policies and not self.is_replacing_supervisor
-            recorder = DaemonEventRecorder(self.store, self.store.engine_id, self._drivers.host.facts())
+            facts = self._drivers.host.facts()
+            recorder = DaemonEventRecorder(self.store, self.store.engine_id, facts)
             await recorder.begin()
-            await start_webhooks(self.store, self.config.webhooks, nursery)
+            hooks, explainer = self.config.webhooks, self._drivers.explainer
+            for receiver in await start_webhooks(self.store, hooks, explainer, facts.name, nursery):
+                self.conditions.add_check(receiver.conditions)
             await self._reactors.start(nursery)
             await self._create_app(nursery)
             run_forever(nursery, "history keeper", self._keep_history)

@@ -32,6 +32,7 @@ from engine.operations.container.create import ContainerAdjuster, ContainerCreat
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.new_mounts import NewMounts
 from engine.operations.deployments.history import DeploymentHistory
+from engine.operations.deployments.reporter import UpdateReporter
 from engine.operations.deployments.watch import DeploymentWatch
 from engine.operations.disk.alarm import DiskAlarm
 from engine.operations.disk.reclaim import SpaceReclaimer
@@ -145,8 +146,13 @@ class Reactors:
             self.volume_sizes,
             self._disk_watch,
             DeploymentWatch(
-                store, settings.config, self.deployments, self.snapshot_operations, self._automatic.respond
+                store,
+                settings.config,
+                self.deployments,
+                self.snapshot_operations,
+                (self._automatic.respond, self.reporter.tell_when_due),
             ),
+            self.reporter,
             self._rollback_workflow,
             self.rollback_readiness,
             self.swarm,
@@ -295,6 +301,8 @@ class Reactors:
         self.rollbacks = RollbackOperations(
             store, self.deployments, undo, snapshots, self.images.enforcer, self.retention, self.host_checks
         )
+        has_texts = any(hook.format for hook in self._settings.config.webhooks)
+        self.reporter = UpdateReporter(store, self.deployments, tells_all=has_texts)
         self._automatic = AutomaticRollback(store, self.deployments, self.rollbacks, booted)
         self.rollback_readiness = RollbackReadiness(store, self.deployments, self.rollbacks, snapshots, watch)
         no_swarm = SwarmAccess(store, self.retention)

@@ -174,9 +174,8 @@ def blamed(out: Console, fields: Iterable[Blamed]) -> None:
 def explained(out: Console, explanation: Explanation, times: LocalTime) -> None:
     """Print the verdict, and the few lines that explain it. A terminal gets lines that end between words."""
     soft_wrap = not out.is_terminal
-    out.print(
-        f"[bold {'red' if explanation.failure else 'green'}]{escape(explanation.verdict)}[/]", soft_wrap=soft_wrap
-    )
+    for sentence in explanation.verdict.split("\n") if explanation.has_lines else [explanation.verdict]:
+        out.print(f"[bold {'red' if explanation.failure else 'green'}]{escape(sentence)}[/]", soft_wrap=soft_wrap)
     before = "lately" if explanation.lately else "shortly before"
     rows = [("last output", escape(line)) for line in explanation.output]
     rows += [(before, f"[dim]{times.mark(change.time_ns)}[/]  {escape(change.text)}") for change in explanation.before]

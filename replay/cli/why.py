@@ -295,7 +295,7 @@ def _explain_image_network_volume(reader: LogReader, stream: str, times: LocalTi
         case "network":
             return why_network(reader, stream, times)
         case "deployment":
-            return why_deployment(reader, stream, times)
+            return why_deployment(reader, stream, times, reader.path.parent)
         case "snapshot":
             return why_snapshot(reader, stream, times)
         case _:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from engine.aggregates import deployment
 from engine.aggregates.decider import Recorded
 from engine.aggregates.deployment import ROLLBACK_ACTOR
 from engine.aggregates.system import conditions
 from engine.aggregates.values.condition import Condition
+from replay.explain.container.facts import why
 from replay.explain.explanation import Change, Explanation
 from replay.log.reader import Log, LogReader
 from replay.log.swarm_objects import state_of
@@ -18,10 +20,15 @@ from replay.output.people import as_sentences, is_person, person
 
 CHANGES_SHOWN = 10
 _UPDATES = (deployment.DeploymentBegan, deployment.UpdateBlocked)
+_BOOKKEEPING = (deployment.OutcomeTold, deployment.UpgradeNoted)
+_TOLD = ("rollback", "upgrade")
+"""The conditions that only repeat the text about an update."""
 
 
-def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
-    events = [each for each in log.history(stream) if not isinstance(each.event, deployment.DeploymentMembersChanged)]
+def why_deployment(log: Log, stream: str, times: LocalTime, data_root: Path | None = None) -> Explanation:
+    """Explain a project. It begins with the engine's last text about it, unless a change has followed that."""
+    history = [each for each in log.history(stream) if not isinstance(each.event, deployment.DeploymentMembersChanged)]
+    events = [each for each in history if not isinstance(each.event, _BOOKKEEPING)]
     state = state_of(log, deployment.DECIDER, events[0].key).attempted
     changes = (*_UPDATES, deployment.DeploymentRecorded, deployment.RollbackRequested)
     last = next(r for r in reversed(events) if isinstance(r.event, changes) and r.cause.actor != ROLLBACK_ACTOR)
@@ -39,18 +46,29 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
             text += f" The {what} has failed: {state.current.failure}."
         text += "".join(f" It was not rolled back: {each.refusal}." for each in responses if each.refusal)
     problems = _open_conditions(log, state)
-    failure = failure or bool(problems)
-    text = " ".join((text, *(f"{each.cause}. {each.remedy}" for each in problems)))
+    text = as_sentences(" ".join((text, *(f"{each.cause}. {each.remedy}" for each in problems))))
+    told = next((each for each in reversed(history) if isinstance(each.event, deployment.OutcomeTold)), None)
+    facts: list[tuple[str, str]] = []
+    output: tuple[str, ...] = ()
+    if told is not None and told.position > last.position and state.report.lines:
+        text, failure = "\n".join(state.report.lines), failure or state.report.is_urgent
+        facts.append(("as of", times.mark(told.time_ns)))
+        facts += (("now", f"{each.cause}. {each.remedy}") for each in problems if each.kind not in _TOLD)
+        if any(log.history(failed := f"container:{state.report.container_id}")):
+            output = why(log, failed, times, data_root).output
     warnings = state.warnings if is_rollback and not state.error and not state.rollback else ()
     numbers = ", ".join(f"{each.number} ({each.verdict.value})" for each in state.deployments) or "none"
     return Explanation(
         stream=stream,
         label=state.name,
-        verdict=as_sentences(text),
-        failure=failure,
+        verdict=text,
+        has_lines=bool(facts),
+        failure=failure or bool(problems),
+        output=output,
         before=tuple(map(_change, events[-CHANGES_SHOWN:])),
         lately=True,
         facts=(
+            *facts,
             *(("warning", warning) for warning in warnings),
             ("deployments", numbers),
             ("more", f"replay why --all {state.name}"),
@@ -60,7 +78,9 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
 
 def _open_conditions(log: Log, state: deployment.HistoryState) -> list[Condition]:
     """Return the conditions about a project, except those that only repeat a recorded response."""
-    subjects = {(kind, state.name) for kind in ("interrupted", "no_rollback", "outage", "slow_job", "upgrade")}
+    subjects = {
+        (kind, state.name) for kind in ("interrupted", "no_rollback", "outage", "slow_job", "upgrade", "no_upgrade")
+    }
     if state.awaits_response:
         subjects.add(("rollback", f"{state.name}/{state.current.number}"))
     held = state_of(log, conditions.DECIDER, conditions.HOST).open.values()

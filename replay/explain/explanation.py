@@ -42,6 +42,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         verdict: The main sentences.
+        has_lines: The line breaks in `verdict` are the engine's own. Otherwise they are shown escaped.
         failure: Something went wrong.
         output: The container's last lines of output.
         before: Changes shortly before the explained event.
@@ -53,6 +54,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     stream: str
     label: str
     verdict: str
+    has_lines: bool = False
     failure: bool = False
     output: tuple[str, ...] = ()
     before: tuple[Change, ...] = ()

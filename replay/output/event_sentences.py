@@ -297,6 +297,8 @@ def _own_sentence(event: Event) -> str:
             return f"docker upgrade did nothing, because {findings.skipped}"
         case deployment.UpgradeEnded():
             return f"docker upgrade failed: {event.failure}" if event.failure else "docker upgrade succeeded"
+        case deployment.OutcomeTold():
+            return "told the outcome"
         case deployment.UpdateChecked():
             return f"the update is skipped: {event.skipped}" if event.skipped else "the update is no longer skipped"
         case deployment.RollbackRequested():

@@ -3,8 +3,8 @@
 | state of a condition | it is reported | event |
 |---|---|---|
 | unknown | yes | `conditions.raised` |
-| open | yes, with another severity | `conditions.raised` |
-| open | yes, with the same severity | none, even if its cause has other numbers now |
+| open | yes, with another severity or revision | `conditions.raised` |
+| open | yes, with the same ones | none, even if its cause has other numbers now |
 | open | no | `conditions.cleared` |
 """
 
@@ -33,7 +33,7 @@ class ReportConditions(Command, frozen=True, kw_only=True):
 
 
 class ConditionRaised(Event, frozen=True, kw_only=True):
-    """Something is wrong, or has changed its severity."""
+    """Something is wrong, or has changed its severity or its cause."""
 
     NAME: ClassVar[str] = "conditions.raised"
     condition: Condition
@@ -67,7 +67,8 @@ def decide(state: ConditionsState, command: ReportConditions) -> tuple[Event, ..
     reported = {condition.key: condition for condition in command.conditions}
     events: list[Event] = [ConditionCleared(condition=old) for key, old in state.open.items() if key not in reported]
     for key, condition in reported.items():
-        if key not in state.open or state.open[key].severity is not condition.severity:
+        old = state.open.get(key)
+        if old is None or (old.severity, old.revision) != (condition.severity, condition.revision):
             events.append(ConditionRaised(condition=condition))
     return tuple(events)
 

@@ -26,6 +26,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
         remedy: What to do, as full sentences.
         since: When it was first noticed, in ns. Checks leave it 0.
         stops_containers: Whether no container can start meanwhile. A node of a swarm then gets no tasks.
+        revision: If it changes, the condition is raised again, because it has another cause.
     """
 
     kind: str
@@ -35,6 +36,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str
     since: int = 0
     stops_containers: bool = False
+    revision: int = 0
 
     @property
     def key(self) -> str:

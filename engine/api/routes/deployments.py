@@ -112,6 +112,10 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
             }
         )
 
+    @routes.post("/deployments/<name>/run")
+    async def follow_run(name: str) -> Response:
+        return Response(upgrades.reporter.follow_run(name, cause_of(request)), content_type="text/plain")
+
     @routes.post("/deployments/<name>/report")
     async def report(name: str) -> Response:
         body = await decode_body(request, _ReportBody, required=False)

@@ -14,7 +14,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache, partial
 from typing import Any, NoReturn
 from urllib.parse import quote
@@ -215,14 +215,17 @@ def _run(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, _terminate)
     compose = _Compose(client, arguments)
     run = None
-    try:
-        run = _Run(client, compose, compose.model(), arguments)
-        _lock(_folder(arguments))
-        run.upgrade()
-    except CommandError as error:
-        _record_failure(client, run, arguments, str(error).partition("\n")[0])
-        raise
-    _tell_removals(_patiently(partial(client.post_json, _path(run.name, "report"), {"Findings": run.findings})))
+    with ExitStack() as connections:
+        try:
+            run = _Run(client, compose, compose.model(), arguments)
+            _lock(_folder(arguments))
+            if not arguments.dry_run:  # If this connection ends before the report, the engine knows of the kill.
+                connections.enter_context(client.request("POST", _path(run.name, "run")))
+            run.upgrade()
+        except CommandError as error:
+            _record_failure(client, run, arguments, str(error).partition("\n")[0])
+            raise
+        _tell_removals(_patiently(partial(client.post_json, _path(run.name, "report"), {"Findings": run.findings})))
 
 
 def _min_age_ns(text: str) -> int:

@@ -9,9 +9,14 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from engine.aggregates.catalog import CONDITIONS
+from engine.aggregates.system.conditions import HOST
 from engine.api.http.app import Middleware
 from engine.config.daemon import Webhook
-from engine.daemon.monitoring import webhooks
+from engine.daemon.monitoring.webhooks import events
+from engine.daemon.monitoring.webhooks.receiver import KIND, Receiver
+from engine.daemon.monitoring.webhooks.texts import TextDelivery
+from engine.drivers.interfaces.host import Explainer
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.errors import DriverError
@@ -20,11 +25,20 @@ if TYPE_CHECKING:
     from engine.daemon.monitoring.traces import Tracer
 
 
-async def start_webhooks(store: StateStore, hooks: Sequence[Webhook], nursery: trio.Nursery) -> None:
-    for hook in hooks:
-        with contextlib.suppress(DriverError):  # a full disk; `deliver` tries again
-            await webhooks.subscribe(store, hook)
-        run_forever(nursery, f"webhook {hook.name}", partial(webhooks.deliver, store, hook))
+async def start_webhooks(
+    store: StateStore, hooks: Sequence[Webhook], explainer: Explainer | None, host_name: str, nursery: trio.Nursery
+) -> list[Receiver]:
+    """Start the deliveries. Their receivers report the condition `webhook`."""
+    recorded = store.log.state(CONDITIONS, HOST).open.values() if hooks else ()
+    problems = {condition.subject: condition.cause for condition in recorded if condition.kind == KIND}
+    receivers = [Receiver(hook, problems.get(hook.name, "")) for hook in hooks]
+    for receiver in receivers:
+        with contextlib.suppress(DriverError):  # a full disk; the delivery tries again
+            await events.subscribe(store, receiver.hook)
+        texts = TextDelivery(store, receiver, explainer, host_name)
+        deliver = texts.run if receiver.hook.format else partial(events.deliver, store, receiver)
+        run_forever(nursery, f"webhook {receiver.hook.name}", deliver)
+    return receivers
 
 
 def start_tracing(

@@ -20,6 +20,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.deployments.history import DeploymentHistory
+from engine.operations.deployments.reporter import UpdateReporter
 from engine.operations.deployments.tags import TagChecks
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
@@ -80,6 +81,7 @@ class UpgradeOperations:
         snapshots: SnapshotOperations,
         tags: TagChecks,
         image_removals: ImageRemovals,
+        reporter: UpdateReporter,
         *,
         can_pause: bool,
     ) -> None:
@@ -88,6 +90,7 @@ class UpgradeOperations:
         self._snapshots = snapshots
         self._tags = tags
         self._image_removals = image_removals
+        self.reporter = reporter
         self._can_pause = can_pause
 
     @property
@@ -204,7 +207,7 @@ class UpgradeOperations:
         scope = f"project/{name}"
         failure = failure[:FAILURE_LENGTH_MAX]
         command = ReportUpgrade(scope=scope, at=store.clock.now_ns(), failure=failure, findings=findings)
-        await store.log.execute(command, cause=cause)
+        await self.reporter.end_run(command, cause)
         history = store.views.deployments.get(scope)
         # A part that is left out for months must not keep the old images of the others.
         has_deployed = not (findings.is_dry_run or findings.skipped) and (not failure or findings.left_out)

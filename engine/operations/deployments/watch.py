@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 
 import trio
@@ -29,7 +29,11 @@ TIDY_DELAY_S = 1.0
 
 
 class DeploymentWatch:
-    """Keeps the histories of deployments up to date. After each observation it calls `AutomaticRollback.respond`."""
+    """Keeps the histories of deployments up to date.
+
+    Args:
+        responders: Called in turn with the scope after each observation. Each may return a moment for the next one.
+    """
 
     def __init__(
         self,
@@ -37,13 +41,13 @@ class DeploymentWatch:
         config: DaemonConfig,
         history: DeploymentHistory,
         snapshots: SnapshotOperations,
-        respond: Callable[[str], Awaitable[int | None]],
+        responders: Sequence[Callable[[str], Awaitable[int | None]]],
     ) -> None:
         self._store = store
         self._config = config
         self._history = history
         self._snapshots = snapshots
-        self._respond = respond
+        self._responders = responders
         self._changed: dict[str, trio.Event] = {}
         self._tidy_due = trio.Event()
 
@@ -95,7 +99,7 @@ class DeploymentWatch:
                     await self._changed[scope].wait()
             await trio.sleep(OBSERVE_DELAY_S)
             self._changed[scope] = trio.Event()
-            times = (await self._history.observe(scope), await self._respond(scope))
+            times = [await step(scope) for step in (self._history.observe, *self._responders)]
             due_at = min(filter(None, times), default=None)
         del self._changed[scope]
 

@@ -22,6 +22,15 @@ def not_updated(project: str, left_out: Sequence[LeftOut], *, is_whole: bool) ->
     return f"{subject} runs as before. It was not updated: {_reasons(failed)}."
 
 
+def left_out_sentences(findings: Findings) -> str:
+    """Return sentences about all that a run has left out, which stays as it was; "" if that is nothing."""
+    young = [each for each in findings.left_out if each.reason is Hindrance.YOUNG]
+    failed = [each for each in findings.left_out if each not in young]
+    sentences = [f"{_services_of(failed)}, because {_reasons(failed)}."] if failed else []
+    sentences += (f"{_listed(each.part)} until {_time(each.until)}, because {each.detail}." for each in young)
+    return " ".join(f"Not updated: {sentence}" for sentence in sentences)
+
+
 def not_asked(images: Collection[str]) -> str:
     """Return the failure of a dry run that has got no answer for these images; "" if there are none."""
     return f"A registry could not be asked about {_listed(images)}." if images else ""

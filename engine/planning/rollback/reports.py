@@ -28,29 +28,34 @@ def rolled_back(history: HistoryState, response: Response) -> str:
 
 def not_rolled_back(history: HistoryState, views: Views) -> str:
     """Describe the failure of the current or blocked update; "" if there is none, or if a rollback is to follow."""
-    attempted = history.attempted
-    current = attempted.current
-    response = next((each for each in history.responses if each.number == current.number), None)
-    present = (state.container_id for state in views.containers.of_scope(history.scope))
-    is_undone = history.blocked and history.current.consists_of(present)
+    current = history.attempted.current
     if current.open_rollback_error and not history.rollback:
         return rolled_back(history, history.responses[-1])
-    if current.verdict is not Verdict.FAILED or history.rollback or is_undone:
+    if not (reason := reason_for_no_rollback(history, views)):
         return ""
-    if response is not None and history.error and response.refusal == history.error:
-        return f"{response.refusal}. {what_runs(history, views)}. The update has failed: {current.failure}"
-    if response is not None:
-        reason = response.refusal
-    elif current.on_failure is OnFailedUpdate.NONE:
-        reason = f"no service has the label {ON_FAILED_UPDATE_LABEL}"
-    elif not current.is_update:
-        reason = "it is the first deployment, or has added no container"
-    elif trigger_of(attempted, views) is None:
-        reason = "the labelled service is new, or neither it nor a dependency is changed"
-    else:
-        return ""
+    if reason == history.error:
+        return f"{reason}. {what_runs(history, views)}. The update has failed: {current.failure}"
     state = f"{what_runs(history, views)}, and no data went back"
     return f"{state}. The update has failed: {current.failure}. It was not rolled back: {reason}"
+
+
+def reason_for_no_rollback(history: HistoryState, views: Views) -> str:
+    """Return why a failed deployment stays; "" if it has not failed, or if a rollback is to follow."""
+    attempted = history.attempted
+    current = attempted.current
+    present = (state.container_id for state in views.containers.of_scope(history.scope))
+    is_undone = history.blocked and history.current.consists_of(present)
+    if current.verdict is not Verdict.FAILED or history.rollback or is_undone:
+        return ""
+    for response in (each for each in history.responses if each.number == current.number):
+        return response.refusal
+    if current.on_failure is OnFailedUpdate.NONE:
+        return f"no service has the label {ON_FAILED_UPDATE_LABEL}"
+    if not current.is_update:
+        return "it is the first deployment, or has added no container"
+    if trigger_of(attempted, views) is None:
+        return "the labelled service is new, or neither it nor a dependency is changed"
+    return ""
 
 
 def what_runs(history: HistoryState, views: Views) -> str:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import plugin, volume
+from engine.aggregates import deployment, plugin, volume
 from engine.aggregates.container import events as container
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.decider import Event, Recorded
@@ -38,6 +38,7 @@ MESSAGE_KINDS = frozenset(
         "conditions",
         "container",
         "daemon",
+        "deployment",
         "drift",
         "exec",
         "image",
@@ -394,7 +395,16 @@ class EventTranslator:
         action = "condition_raised" if isinstance(event, conditions.ConditionRaised) else "condition_cleared"
         condition = event.condition
         identity = {"kind": condition.kind, "subject": condition.subject, "severity": condition.severity.value}
-        return [("daemon", action, "", {**identity, "cause": condition.cause, "remedy": condition.remedy})]
+        details = {"cause": condition.cause, "remedy": condition.remedy, "since": str(condition.since)}
+        return [("daemon", action, "", identity | details)]
+
+    def _report(self, key: str, recorded: Recorded) -> list[Draft]:
+        """Return a message that Docker does not have: the text about an update."""
+        assert isinstance(recorded.event, deployment.OutcomeTold), "no other event of a deployment makes a message"
+        report = recorded.event.report
+        details = {"name": key.partition("/")[2], "text": "\n".join(report.lines), "container": report.container_id}
+        details["urgent"] = str(report.is_urgent).lower()
+        return [("daemon", "update_reported", "", details)] if report.is_news else []
 
     def _plugin(self, key: str, recorded: Recorded) -> list[Draft]:
         event = recorded.event
@@ -465,6 +475,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     membership.ClusterChanged: EventTranslator._cluster,
     conditions.ConditionRaised: EventTranslator._condition,
     conditions.ConditionCleared: EventTranslator._condition,
+    deployment.OutcomeTold: EventTranslator._report,
     drift.DriftRepaired: EventTranslator._drift,
     drift.DriftLeft: EventTranslator._drift,
     **dict.fromkeys(_PLUGIN_ACTIONS, EventTranslator._plugin),

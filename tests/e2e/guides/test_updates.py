@@ -48,7 +48,7 @@ def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -
     done = subprocess.run(["bash", "-ec", script], env=engine.environment, capture_output=True, text=True, check=False)
     assert done.returncode == 1 and "It was not updated: wiki would get the version" in done.stderr, done.stderr
     assert engine.json("/containers/wiki-wiki-1/json")["Id"] == container_id
-    engine.wait_for(lambda: "`docker upgrade` of wiki has failed" in engine.out("why", "wiki"))
+    engine.wait_for(lambda: "wiki: Not updated: wiki, because" in engine.out("why", "wiki"))
 
 
 def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(

@@ -104,6 +104,6 @@ def test_a_project_that_is_skipped_for_a_day_is_a_warning(deploy: Deploy) -> Non
     site.engine.kill()  # A running engine would distrust the jump of its clock.
     site.clock_offset.value = 25 * 3600 * SECOND_NS
     site.engine.start()
-    assert "skipped shop for over 24 hours" in site.engine.wait_for(lambda: site.condition("upgrade"))
+    assert "skipped shop for over 24 hours" in site.engine.wait_for(lambda: site.condition("no_upgrade"))
     site.compose("down")
-    site.engine.wait_for(lambda: not site.condition("upgrade"))
+    site.engine.wait_for(lambda: not site.condition("no_upgrade"))

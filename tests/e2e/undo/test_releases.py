@@ -125,7 +125,7 @@ def test_a_young_image_waits_even_if_somebody_else_has_pulled_it(releases: Relea
     releases.skip_days(8)
     releases.publish("vault", "3")
     site.upgrade(0, *MIN_AGE)
-    assert "vault got no update since" in engine.wait_for(lambda: site.condition("upgrade"))
+    assert "vault got no update since" in engine.wait_for(lambda: site.condition("no_upgrade"))
     site.upgrade(0)
     assert releases.running() == ["2", "3"]
 

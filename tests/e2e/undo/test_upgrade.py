@@ -163,7 +163,8 @@ def test_a_failure_of_compose_is_a_condition_and_a_stopped_project_is_left_alone
     for command, reason in ((("stop", "app"), "shop-app-1 was stopped"), (("down",), "shop is down")):
         site.compose(*command)
         assert f"Nothing was done, because {reason}" in site.upgrade(0, "-f", "compose.yaml")
-    assert site.verdicts() == ["good"] and site.condition("upgrade")
+        assert bool(site.condition("upgrade")) == (command != ("down",))
+    assert site.verdicts() == ["good"]
 
 
 @pytest.mark.parametrize("victim", ["engine", "compose"])

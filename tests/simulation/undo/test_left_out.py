@@ -67,7 +67,7 @@ def test_a_project_that_is_skipped_for_a_day_is_a_warning_unless_it_is_down(tell
             advice = await ask("POST", "/deployments/shop/check", {}, status=200)
             await ask("POST", "/deployments/shop/report", {"Findings": advice.json["Findings"]}, status=200)
             await shop.skip_time(seconds)
-            return [each["Cause"] for each in await shop.conditions("upgrade")]
+            return [each["Cause"] for each in await shop.conditions("no_upgrade")]
 
         shop.others[SONARR] = body_of("sonarr", labels={LABEL: "rollback"})
         await shop.up(ComposeFile())
@@ -76,6 +76,6 @@ def test_a_project_that_is_skipped_for_a_day_is_a_warning_unless_it_is_down(tell
         assert await warnings_after(DAY_S - 60) == []
         assert f"for over 24 hours, because {SONARR} was stopped" in (await warnings_after(60))[0]
         await shop.down()
-        assert await shop.conditions("upgrade") == await warnings_after(2 * DAY_S) == []
+        assert await shop.conditions("no_upgrade") == await warnings_after(2 * DAY_S) == []
 
     tell(story)

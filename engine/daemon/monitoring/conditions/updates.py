@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 
 from engine.aggregates.deployment import HistoryState, Verdict
 from engine.aggregates.values.condition import Condition, Severity
@@ -17,6 +18,7 @@ from engine.planning.rollback.automatic import quiet_at, running_jobs, trigger_o
 from engine.planning.rollback.findings import overdue
 from engine.planning.rollback.interruptions import left_down
 from engine.planning.rollback.observations import Now, observe
+from engine.planning.rollback.targets import has_containers
 from engine.planning.rollback.upgrades import is_meant_to_run
 from engine.planning.rollback.verdicts import deadline_of
 from engine.planning.snapshot import failure_of_restore
@@ -32,7 +34,8 @@ def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condi
     views = store.views
     now = deployments.now()
     for history in views.deployments:
-        yield from _upgrade(history, store, now)
+        if has_containers(history, views):
+            yield from _upgrade(history, store, now)
         # A response is reported once its outcome is known, because a webhook gets only the first cause.
         if not views.containers.of_scope(history.scope) or history.is_responding:
             continue
@@ -48,21 +51,21 @@ def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condi
 def _upgrade(history: HistoryState, store: StateStore, now: Now) -> Iterator[Condition]:
     name = history.name
     last = history.last_upgrade
+    warning = partial(Condition, subject=name, severity=Severity.WARNING)
+    if history.upgrade_failure:
+        cause = f"`docker upgrade` of {name} has failed: {history.upgrade_failure.removesuffix('.')}"
+        remedy = "See its output. The next `docker upgrade` that succeeds ends this condition."
+        yield warning(kind="upgrade", cause=cause, remedy=remedy, revision=last.at)
     containers = store.views.containers.of_scope(history.scope)
     meant_to_run = {state.name for state in containers if last.findings.stopped and is_meant_to_run(state, now)}
     is_skipped = meant_to_run and last.findings.stopped not in meant_to_run
     if is_skipped and store.steady_clock.now_ns() - last.at > SKIPPED_NS_MAX:
         cause = f"`docker upgrade` has skipped {name} for over 24 hours, because {last.findings.skipped}"
         remedy = "Start that container, or take the project down. Until then none of its services is updated."
-    elif history.upgrade_failure:
-        cause = f"`docker upgrade` of {name} has failed: {history.upgrade_failure.removesuffix('.')}"
-        remedy = "See its output. The next `docker upgrade` that succeeds ends this condition."
+        yield warning(kind="no_upgrade", cause=cause, remedy=remedy)
     elif waiting := overdue(last.findings):
-        cause = f"In {name}, {waiting}"
         remedy = "That tag moves too often for `--min-age`. Choose another tag or a lower age."
-    else:
-        return
-    yield Condition(kind="upgrade", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)
+        yield warning(kind="no_upgrade", cause=f"In {name}, {waiting}", remedy=remedy)
 
 
 def _rolled_back(history: HistoryState, now: Now) -> Iterator[Condition]:

@@ -1,0 +1,238 @@
+"""The short text that tells a person what has become of an update (docs/guides/updates.md). Pure.
+
+It has one line each for what is down or left out, what runs, the update, the data, the warnings, and what to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.deployment import (
+    Activity,
+    Deployment,
+    Findings,
+    Hindrance,
+    HistoryState,
+    Report,
+    Response,
+    UpgradeEnded,
+    Verdict,
+)
+from engine.aggregates.values.container.compose import SERVICE_LABEL
+from engine.aggregates.values.ids import short
+from engine.lib.clock import SECOND_NS
+from engine.lib.gocompat import regexp
+from engine.lib.printable import abridged, printable
+from engine.planning.container.status import has_completed, is_stopped
+from engine.planning.rollback import reports
+from engine.planning.rollback.automatic import running_jobs
+from engine.planning.rollback.findings import left_out_sentences, not_updated
+from engine.planning.rollback.members import last_state
+from engine.planning.rollback.observations import Now, trouble_of
+from engine.planning.rollback.targets import best, predecessors
+from engine.projections.views import Views
+
+VERSION_LABEL = "org.opencontainers.image.version"
+NEWS_NS_MAX = 86_400 * SECOND_NS
+"""The outcome of an older update is not told, as when an engine is upgraded or gets its first webhook."""
+WARNINGS_MAX = 3
+LINE_LENGTH_MAX = 600
+_VERSION_LENGTH_MAX = 40
+_LONG_ID = regexp.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
+_ADVICE = {
+    Hindrance.PULL_FAILED: "Check that the image still exists, and that its registry answers.",
+    Hindrance.OTHER_SOURCE: "Check the volumes and folders in the Compose file.",
+}
+
+
+class _Outcome(NamedTuple):
+    """What has become of an update.
+
+    Attributes:
+        key: It differs from that of every other outcome of the project.
+        update: Its deployment; None if that is not kept.
+        before: The deployment with which it is compared.
+        result: The end of the sentence that begins with "The update".
+        response: Its automatic rollback, or None.
+        advice: What a person must do, or "".
+    """
+
+    key: str
+    update: Deployment | None
+    before: Deployment | None
+    result: str
+    response: Response | None = None
+    advice: str = ""
+    is_good: bool = False
+
+
+def next_report(history: HistoryState, views: Views, now: Now, unmarked: Sequence[str] = ()) -> Report | None:
+    """Return a new report if an update has a new outcome, or `docker upgrade` has found other things than before.
+
+    `unmarked` has a warning for each mount that a rollback would not restore.
+    """
+    told = history.report
+    if history.rollback:
+        return None
+    outcome = _outcome_of(history, views)
+    age_ns = now.at - now.moment_of(history.attempted.current.began_at)
+    if outcome and (outcome.key == told.outcome or age_ns > NEWS_NS_MAX):
+        outcome = None
+    run, dry_run = history.last_upgrade, history.last_dry_run
+    error = _error_of(history.name, run)
+    failed = (each for each in run.findings.left_out if each.reason is not Hindrance.YOUNG)
+    reasons = tuple(filter(None, (error, *(f"{each.service}: {each.reason.value}" for each in failed))))
+    sightings = tuple(
+        filter(None, (dry_run.failure, *(f"{x.service} {x.digest}" for x in dry_run.findings.new_images)))
+    )
+    report = Report(
+        outcome=outcome.key if outcome else told.outcome,
+        reasons=told.reasons if run.findings.skipped else reasons,
+        sightings=sightings,
+    )
+    if outcome is None and (report.reasons, sightings) == (told.reasons, told.sightings):
+        return None
+
+    has_other_reasons = bool(report.reasons) and report.reasons != told.reasons
+    has_sightings = not set(sightings).issubset(told.sightings)
+    # The run has failed too if its update has, which needs no second sentence.
+    error = error if has_other_reasons and (outcome is None or outcome.is_good) else ""
+    findings = run.findings if outcome or has_other_reasons else Findings()
+    lines, advice = _lines(history, outcome, findings, error, views, now)
+    if has_sightings:
+        lines[:0] = _sightings(dry_run, told)
+        advice += ["Check that the registry answers." if dry_run.failure else "Run `docker upgrade` when it suits you."]
+    if warnings := [*(history.warnings if outcome and outcome.response else ()), *(unmarked if outcome else ())]:
+        more = f" (and {len(warnings) - WARNINGS_MAX} more)" if len(warnings) > WARNINGS_MAX else ""
+        lines.append(f"Warnings: {'; '.join(warnings[:WARNINGS_MAX])}{more}.")
+    lines.append(f"To do: {' '.join(advice) or 'nothing.'}")
+    first, *others = (_LONG_ID.sub(lambda found: found[1], printable(line))[:LINE_LENGTH_MAX] for line in lines)
+    return replace(
+        report,
+        lines=(f"{history.name}: {first}", *others),
+        is_news=outcome is not None or has_other_reasons or has_sightings,
+        is_urgent=len(advice) > has_sightings,
+        container_id=_failed_container(outcome.update) if outcome and outcome.update else "",
+    )
+
+
+def _error_of(project: str, run: UpgradeEnded) -> str:
+    """Return why a run has failed, unless that is only what it has left out."""
+    left_out = (not_updated(project, run.findings.left_out, is_whole=is_whole) for is_whole in (False, True))
+    return "" if run.failure in left_out else run.failure
+
+
+def _outcome_of(history: HistoryState, views: Views) -> _Outcome | None:
+    attempted = history.attempted
+    current = attempted.current
+    for response in history.responses[-1:]:
+        if response.number == current.number - 1 and not response.refusal:
+            result = f"was rolled back, because {response.failure}"
+            error = current.open_rollback_error
+            key = f"{response.number} rolled back{' with an error' if error else ''}"
+            advice = error and f"Repair the old version, which does not work either: {error}."
+            return _Outcome(key, history.numbered(response.number), current, result, response, advice)
+    if not current.is_update:
+        return None
+    before = best(predecessors(attempted))
+    if current.verdict is Verdict.GOOD and current.changed:
+        return _Outcome(f"{current.number} good", current, before, "is good", is_good=True)
+    reason = reports.reason_for_no_rollback(history, views)
+    if not reason and current.verdict is Verdict.FAILED and (jobs := running_jobs(attempted, views)):
+        reason = f"the rollback waits for the end of {abridged(jobs, reports.NAMES_MAX)}"
+    result = f"has failed, because {current.failure}. It was not rolled back: {reason}"
+    advice = f"Repair it, or deploy a version that works. {reports.way_back_advice(history, views)}"
+    return _Outcome(f"{current.number} failed", current, before, result, advice=advice) if reason else None
+
+
+def _lines(
+    history: HistoryState, outcome: _Outcome | None, findings: Findings, error: str, views: Views, now: Now
+) -> tuple[list[str], list[str]]:
+    """Return the lines before the warnings, and the sentences about what to do."""
+    lines = []
+    advice = [outcome.advice] if outcome and outcome.advice else []
+    if troubles := list(_troubles(history, views, now)):
+        lines.append(f"Not working: {abridged(troubles, reports.NAMES_MAX)}.")
+        advice = advice or [f"Repair what is not working; `docker why {history.name}` has the details."]
+    if left_out := left_out_sentences(findings):
+        lines.append(left_out)
+        advice += (_ADVICE[reason] for reason in _ADVICE if any(each.reason is reason for each in findings.left_out))
+    if error:
+        lines.append(f"`docker upgrade` has failed. {error}")
+        advice.append("Run `docker upgrade` by hand, and read its output.")
+    lines.append(f"Running: {abridged(_running(history, views), reports.NAMES_MAX) or 'nothing'}.")
+    if outcome:
+        lines.append(f"The update{_changes(outcome, views)} {outcome.result}.")
+    if outcome and outcome.response:
+        saved = (note for note in outcome.response.notes if note not in history.warnings)
+        lines.append(f"Now {'. '.join((outcome.response.outcome, *saved))}.")
+    return lines, advice
+
+
+def _sightings(dry_run: UpgradeEnded, told: Report) -> Iterator[str]:
+    if dry_run.failure:
+        yield f"`docker upgrade --dry-run` has failed. {dry_run.failure}"
+    new = (each for each in dry_run.findings.new_images if f"{each.service} {each.digest}" not in told.sightings)
+    if images := [f"{each.service} ({each.image})" for each in new]:
+        yield f"There is a new image for {abridged(images, reports.NAMES_MAX)}. It was not deployed."
+
+
+def _failed_container(update: Deployment) -> str:
+    for member in (member for member in update.members if member.failure):
+        return member.hook.container_id if member.hook and member.hook.trouble else member.container_id
+    return ""
+
+
+def _troubles(history: HistoryState, views: Views, now: Now) -> Iterator[str]:
+    activities = {member.container_id: member.activity for member in history.current.members}
+    for state in views.containers.of_scope(history.scope):
+        activity = activities.get(state.container_id, Activity.SERVICE)
+        if activity is not Activity.STOPPED and (trouble := trouble_of(state, now)):
+            yield trouble
+        elif activity is Activity.SERVICE and is_stopped(state) and not has_completed(state):
+            yield f"{state.name} is not running"
+
+
+def _running(history: HistoryState, views: Views) -> list[str]:
+    states = (state for state in views.containers.of_scope(history.scope) if state.alive)
+    return sorted({f"{_service(state)} {_label(state) or _tag(state)}" for state in states})
+
+
+def _changes(outcome: _Outcome, views: Views) -> str:
+    """Return a clause such as " of web (1.2 to 1.3)"; "" if no change is known."""
+    found = {}
+    for member in outcome.update.members if outcome.update and outcome.before else ():
+        earlier = outcome.before.member_like(member) if outcome.before else None
+        old = earlier and last_state(earlier.container_id, views)
+        if member.is_changed and (new := last_state(member.container_id, views)):
+            found[_service(new)] = _difference(old, new) if old else "new"
+    changes = [f"{service} ({difference})" for service, difference in sorted(found.items())]
+    return f" of {abridged(changes, reports.NAMES_MAX)}" if changes else ""
+
+
+def _difference(old: ContainerState, new: ContainerState) -> str:
+    if old.image_id == new.image_id:
+        return "other settings"
+    if _label(old) != _label(new):
+        return f"{_label(old) or _tag(old)} to {_label(new) or _tag(new)}"
+    if _tag(old) != _tag(new):
+        return f"{_tag(old)} to {_tag(new)}"
+    before, after = (short(state.image_id.removeprefix("sha256:")) for state in (old, new))
+    return f"image {before} to {after}"
+
+
+def _service(state: ContainerState) -> str:
+    return (state.config.labels or {}).get(SERVICE_LABEL, state.name)
+
+
+def _label(state: ContainerState) -> str:
+    return (state.config.labels or {}).get(VERSION_LABEL, "")[:_VERSION_LENGTH_MAX]
+
+
+def _tag(state: ContainerState) -> str:
+    name = state.config.image.partition("@")[0].rpartition("/")[2]
+    return name.partition(":")[2][:_VERSION_LENGTH_MAX] or "latest"
