@@ -44,6 +44,7 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
             cgroup_v2=facts.cgroup_version == "2",
             cgroup_driver=config.cgroup_driver,
             remapped=id_map is not None,
+            rootless=config.rootless,
             id_mapping_obstacle=_id_mapping_obstacle(traits),
             egress_obstacle=_egress_obstacle(config),
         ),

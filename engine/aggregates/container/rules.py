@@ -61,6 +61,7 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     runtimes: frozenset[str] = frozenset({"native"})
     cgroup_v2: bool = False
     remapped: bool = False
+    rootless: bool = False
     missing_capabilities: frozenset[str] = frozenset()
     id_mapping_obstacle: str = ""
     """Why no container can have `userns=auto` or `idmap`; "" if they can."""
@@ -109,6 +110,8 @@ def check(config: ContainerConfig, host: HostConfig, facts: RuleFacts) -> tuple[
     _check_security(host)
     if facts.remapped and host.userns_mode != "host":
         _check_remapped(host)
+    if facts.rootless and host.pid_mode == "host":
+        _invalid("a rootless engine refuses --pid host, because the container could reach the engine's own processes")
     _check_sysctls(host)
     _check_supported(host, facts)
     return host, (*warnings, *_network_warnings(host, facts))

@@ -98,7 +98,7 @@ def test_the_log_names_the_user_and_the_tools_find_it(own: RootlessEngine) -> No
 @pytest.mark.parametrize(
     "options",
     [
-        "--network=host --pid=host --ipc=host --uts=host",
+        "--network=host --ipc=host --uts=host",
         "--network=container:web --pid=container:web --cgroupns=private",
         "--runtime=runc",
         "--privileged --oom-score-adj=-500",
@@ -114,12 +114,18 @@ def test_containers_and_execs_run_with_various_options(own: RootlessEngine, opti
     own.cli("rm", "-f", name)
 
 
-def test_a_container_with_the_hosts_pids_cannot_enter_the_engines_helpers(own: RootlessEngine) -> None:
+def test_the_hosts_pid_namespace_is_refused(own: RootlessEngine) -> None:
+    before = own.out("ps", "-aq")
+    assert "refuses --pid host" in own.cli("run", "--pid=host", "busybox", "true", check=False).stderr
+    assert own.out("ps", "-aq") == before
+
+
+def test_a_container_that_sees_the_hosts_processes_cannot_enter_the_engines_helpers(own: RootlessEngine) -> None:
     """They have its user, and fewer capabilities. The root of slirp4netns has /run, with the engine's socket."""
     own.wait_for(lambda: reaches(own, HOST))
     helpers = [str(pid) for pid in (*uplinks(own), *own.supervisors())]
-    script = 'for pid; do if ls "/proc/$pid/root/" >/dev/null; then echo "$pid"; fi; done'
-    assert own.out("run", "--rm", "--pid=host", "busybox", "sh", "-c", script, "sh", *helpers, "self") == "self"
+    script = 'for pid; do if ls "/host/$pid/root/" >/dev/null; then echo "$pid"; fi; done'
+    assert own.out("run", "--rm", "-v=/proc:/host", "busybox", "sh", "-c", script, "sh", *helpers, "self") == "self"
 
 
 def test_a_container_with_the_hosts_devices_gets_a_terminal(own: RootlessEngine) -> None:
