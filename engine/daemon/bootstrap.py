@@ -54,7 +54,7 @@ from engine.drivers.linux.diagnostics import requirements
 from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.diagnostics.mounts import LinuxMountInspector
 from engine.drivers.linux.diagnostics.trash import LinuxTrashInspector
-from engine.drivers.linux.host import apparmor, user_namespaces
+from engine.drivers.linux.host import apparmor, user_namespaces, user_paths
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.host.cgroups import HostFacts as CgroupFacts
 from engine.drivers.linux.host.cgroups import discover
@@ -315,6 +315,11 @@ async def examine(config: DaemonConfig, repair: bool, confirmed: Sequence[str] =
     with explained():
         async with _lock_roots(config, id_map), _open_engine(config, id_map, read_only=not repair) as engine:
             return await (engine.recover(confirmed) if repair else engine.examine())
+
+
+def remote_type(path: str) -> str:
+    """Return the type of the network or FUSE file system on which a path lies, or "". It needs no engine."""
+    return user_paths.remote_type(path)
 
 
 async def check_supervisor(config: DaemonConfig) -> bool:

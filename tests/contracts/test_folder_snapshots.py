@@ -516,20 +516,6 @@ def test_a_folder_on_nfs4_is_restored_with_its_acls(
     assert os.getxattr(config, NFS4_ACL) == b"as the mode"
 
 
-def test_a_file_that_a_reader_has_open_on_nfs_is_restored(config: Path, tmp_path: Path) -> None:
-    (snapshot := tmp_path / "snapshot").mkdir()
-    (snapshot / "log").write_text("old")
-    (placeholder := config / ".nfs000000000000001700000002").write_text("old and new")
-    subprocess.run(["mount", "--bind", placeholder, placeholder], check=True)  # It is then as busy as on NFS.
-    try:
-        reversion = Reversion(str(snapshot), str(config), None)
-        reversion.make_room()
-        reversion.final_pass()
-    finally:
-        subprocess.run(["umount", "--lazy", placeholder], check=True)
-    assert (config / "log").read_text() == "old"
-
-
 def test_a_file_is_copied_and_compared_if_its_share_cannot_find_its_holes(
     config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

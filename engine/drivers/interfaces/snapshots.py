@@ -73,6 +73,14 @@ class SnapshotReader(Protocol):
         """Return the ids of all snapshots that have files."""
         ...
 
+    async def remote_type(self, data: Data) -> str:
+        """Return the type of the network or FUSE file system on which data lies, such as `nfs4`; "" if it is local."""
+        ...
+
+    async def is_empty(self, data: Data) -> bool:
+        """Return whether a folder or a volume has no entries."""
+        ...
+
     async def real_path(self, path: str) -> str:
         """Return a path of the host with its symbolic links resolved."""
         ...

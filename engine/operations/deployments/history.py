@@ -63,7 +63,7 @@ from engine.planning.rollback.members import (
 )
 from engine.planning.rollback.observations import Now, observe, recent_trouble_of
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
-from engine.planning.rollback.unmarked import UnmarkedMount, shared_fate_warnings, unmarked_mounts, wants_data
+from engine.planning.rollback.unmarked import WAYS_OUT, UnmarkedMount, shared_fate_warnings, unmarked_mounts, wants_data
 from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
 from engine.planning.snapshot import marked_sources, sources_of
 from engine.reactors.settings import LiveSettings
@@ -175,7 +175,13 @@ class DeploymentHistory:
         others = [state for state in self._containers(created.scope) if service_of(state.config.labels) != service]
         mounts = await self.unmarked([created, *others])
         unmarked = (f"{mount.advice}." for mount in mounts if wants_data(created) or mount.service == service)
-        return [*unmarked, *shared_fate_warnings(created, others, self._store.views)]
+        concerned = [created, *others] if wants_data(created) else [created]
+        marked = (data for state in concerned for data in marked_sources(state, self._store.views))
+        shares = await self._snapshots.shares_among(marked) if any(map(wants_data, (created, *others))) else []
+        unrestorable = (
+            f"A failed update could not be rolled back: {each}. To avoid that, {WAYS_OUT}." for each in shares
+        )
+        return [*unmarked, *unrestorable, *shared_fate_warnings(created, others, self._store.views)]
 
     def prune_commands(self, state: ContainerState) -> tuple[ReportMembers, ...]:
         """Return the commands for the transaction in which a prune removes a container."""

@@ -29,6 +29,7 @@ from engine.planning.rollback.findings import not_asked, not_updated, notes_on
 from engine.planning.rollback.interruptions import interrupted
 from engine.planning.rollback.members import data_of, without_excluded
 from engine.planning.rollback.tags import Answer, Problem
+from engine.planning.rollback.unmarked import WAYS_OUT
 from engine.planning.rollback.upgrades import Stage, Upgrade, UpgradeProgress, progress_of
 from engine.planning.rollback.wanted import UpgradeRequest, old_images
 from engine.planning.snapshot import data_in, writes_to
@@ -133,6 +134,8 @@ class UpgradeOperations:
             return Advice(history.current.number, refusal="a rollback is in progress")
         if findings := upgrade.reason_to_leave():
             return Advice(history.current.number, findings=findings)
+        for problem in await self._snapshots.shares_among(upgrade.data_to_restore()):
+            return Advice(history.current.number, refusal=f"it could not be taken back, because {problem}; {WAYS_OUT}")
         advice = Advice(
             deployment=history.current.number,
             selected=upgrade.selected,

@@ -46,6 +46,7 @@ from engine.planning.rollback.choice import as_it_ends, candidates_of, choose_ta
 from engine.planning.rollback.held_versions import held_back
 from engine.planning.rollback.members import data_of, deployed_state
 from engine.planning.rollback.observations import trouble_of
+from engine.planning.rollback.unmarked import WAYS_OUT
 from engine.planning.snapshot import data_in, volume_for
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
@@ -300,6 +301,8 @@ class RollbackOperations:
         data = await self._snapshots.existing(data_of(current, (), views), required=current.marked)
         if with_data and not data:
             raise Rejected(Reason.CONFLICT, f"there is no data to restore: mark it with the label {SNAPSHOT_LABEL}")
+        for problem in await self._snapshots.shares_among(map(data_in, data) if with_data else ()):
+            raise Rejected(Reason.CONFLICT, f"{problem}; {WAYS_OUT}")
         present = views.containers.of_scope(history.scope)
         terms = partial(self._retention.unconditional_terms, cause)
         check_kept(list(removal_of(Successors(containers=tuple(present), networks=()), views, terms)))

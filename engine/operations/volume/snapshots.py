@@ -335,7 +335,23 @@ class SnapshotOperations:
             with _refusing_restore(snapshot):
                 if isinstance(snapshot.data, Volume):
                     await self._check_no_folder(snapshot.volume)
+                await self._check_local(snapshot.data)
                 await self._reactor.rehearse_restore(snapshot)
+
+    async def _check_local(self, data: Data) -> None:
+        """Refuse to overwrite files on a share, where a restore can stop halfway for unforeseeable reasons."""
+        if isinstance(data, Volume) and self._store.views.volumes.get(data.name) is None:
+            return
+        for problem in await self.shares_among([data]):
+            if await self._reactor.is_in_place(data) and not await self._files.is_empty(data):
+                remedy = "unpack `docker snapshot export` of the snapshot in a new folder with `tar -x`"
+                raise Rejected(Reason.CONFLICT, f"{problem}; {remedy}")
+
+    async def shares_among(self, data: Iterable[Data]) -> list[str]:
+        """Return a sentence, without a full stop, for each volume or folder on a network or FUSE file system."""
+        found = [(each, await self._files.remote_type(each)) for each in dict.fromkeys(data)]
+        problem = "and a restore does not overwrite files on a network or FUSE file system"
+        return [f"{each.name} is on {kind}, {problem}" for each, kind in found if kind]
 
     async def restore_warnings(self, snapshots: Iterable[SnapshotState]) -> list[str]:
         """Return what a restore of these snapshots may not bring back."""

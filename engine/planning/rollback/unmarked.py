@@ -15,6 +15,9 @@ from engine.planning.rollback.parts import parts_of
 from engine.planning.snapshot import has_own_files, marked_sources, source_of, sources_of
 from engine.projections.views import Views
 
+WAYS_OUT = f"exclude it with -PATH in the label {SNAPSHOT_LABEL}, or use `rollback` for all services"
+"""What to do about marked data that a rollback would refuse to restore."""
+
 
 class UnmarkedMount(NamedTuple):
     """A writable mount that is neither marked nor excluded.

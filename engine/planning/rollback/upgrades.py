@@ -11,7 +11,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Findings, Hindrance, HistoryState, LeftOut, Verdict, Version
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, NETWORK_LABEL, PROJECT_LABEL, SERVICE_LABEL
-from engine.aggregates.values.labels import OnFailedUpdate, marked_paths, on_failed_update
+from engine.aggregates.values.labels import OnFailedUpdate, excluded_paths, marked_paths, on_failed_update
 from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped
@@ -19,7 +19,7 @@ from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import intervention, running_jobs
 from engine.planning.rollback.essential import Services
 from engine.planning.rollback.interruptions import interrupted
-from engine.planning.rollback.members import last_state, version_of
+from engine.planning.rollback.members import last_state, version_of, without_excluded
 from engine.planning.rollback.observations import Now, Observation, observe, trouble_of
 from engine.planning.rollback.parts import parts_of
 from engine.planning.rollback.sources import Switch, switches
@@ -103,6 +103,19 @@ class Upgrade:
                 problem = f"the network {network} would be created anew, but {service} uses it and is left out"
                 return f"{problem}; take that change back for now, or deploy it with `docker compose up`"
         return ""
+
+    def data_to_restore(self) -> list[Data]:
+        """Return the marked data, by the file's labels, if any service has `rollback-with-data` there."""
+        services = self._request.services
+        if all(on_failed_update(each.labels) is not OnFailedUpdate.ROLLBACK_WITH_DATA for each in services.values()):
+            return []
+        labels = {f"{self._history.name}/{name}": service.labels for name, service in services.items()}
+        found = list(map(parse_data, sorted(without_excluded(self._history.current, labels, self._views).marked)))
+        for service in services.values():
+            sources = self._sources(service)
+            paths = set(marked_paths(service.labels)).difference(excluded_paths(service.labels))
+            found += (sources[path] for path in sorted(paths) if path in sources)
+        return found
 
     def _essential(self) -> set[str]:
         """Return the services that the verdict would wait for, also those that `up` leaves alone."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from tests.support.audit import events_of
-from tests.support.engine import COMMAND_S
+from tests.support.engine import COMMAND_S, run_ishmaeld
 from tests.support.rollback.site import (
     GATE,
     LABEL,
@@ -166,3 +168,30 @@ def test_up_warns_that_a_rollback_takes_back_the_data_of_other_applications(depl
     assert "also takes back the data of" in site.warnings
     break_app(site)
     assert "the data of these unchanged services goes back too: db, vault" in site.upgrade(1)
+
+
+def test_a_project_with_marked_data_on_a_share_is_warned_and_not_updated(deploy: Deploy, tmp_path: Path) -> None:
+    if shutil.which("bindfs") is None:
+        pytest.skip("needs bindfs")
+    (share := tmp_path / "share").mkdir()
+    subprocess.run(["bindfs", share, share], check=True)
+    try:
+        (share / "photo").write_text("first")
+        services = shop()
+        services["app"] |= {"volumes": [f"{share}:/photos"], "labels": LABEL | {"ishmael.snapshot": "/photos"}}
+        site = deploy(services)
+        site.app["environment"] = ["VERSION=2"]
+        dry_run = run_ishmaeld("dry-run", *site.engine.arguments).stdout
+        warning = site.engine.wait_for(lambda: site.condition("no_rollback"))
+        for text in (site.warnings, warning, site.upgrade(1), dry_run):
+            assert f"{share} is on" in text and "exclude it with -PATH" in text
+        site.check_first_version()
+
+        site.compose("up", "-d")
+        (share / "photo").write_text("second")
+        assert "does not overwrite" in site.engine.cli("rollback", "--with-data", "shop", check=False).stderr
+        assert ((share / "photo").read_text(), site.inspect()["Config"]["Env"][0]) == ("second", "VERSION=2")
+        site.app["labels"]["ishmael.snapshot"] = "-/photos"
+        site.upgrade(0)
+    finally:
+        subprocess.run(["umount", "--lazy", share], check=True)

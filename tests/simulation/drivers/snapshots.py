@@ -72,6 +72,12 @@ class SimulatedSnapshotFiles(Part):
     async def snapshot_ids(self) -> Sequence[str]:
         return sorted(self.machine.snapshots)
 
+    async def remote_type(self, data: Data) -> str:
+        return ""
+
+    async def is_empty(self, data: Data) -> bool:
+        raise NotImplementedError("only data on a share is asked for")
+
     async def real_path(self, path: str) -> str:
         return path
 

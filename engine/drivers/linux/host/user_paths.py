@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from engine.aggregates.values.volume.folders import Folder, overlap
+from engine.aggregates.values.volume.folders import Folder, is_within, overlap
 from engine.drivers.linux import libc, mountinfo
 from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.errors import DriverError, ErrorKind
@@ -31,7 +31,7 @@ TIMEOUT_S = 30.0
 _PROBE_S = 2.0
 _LINKS_MAX = 40
 _PATH_MAX = 4096
-_REMOTE_TYPES = ("9p", "afs", "ceph", "cifs", "fuse", "lustre", "nfs", "nfs4", "smb3", "virtiofs")
+_REMOTE_TYPES = ("9p", "afs", "ceph", "cifs", "fuse", "fuseblk", "lustre", "nfs", "nfs4", "smb3", "virtiofs")
 _THREADS = trio.lowlevel.RunVar[WeakValueDictionary[Hashable, trio.CapacityLimiter]]("threads for paths")
 
 
@@ -165,6 +165,16 @@ def mount_points() -> list[str]:
     A path with two mounts appears twice.
     """
     return [mount.mount_point for mount in mountinfo.read()]
+
+
+def remote_type(path: str) -> str:
+    """Return the type of the network or FUSE file system on which a path without links lies, such as `nfs4`; else "".
+
+    It reads only the table of mounts, so it does not wait for a share, and does not see an idle automount's type.
+    """
+    above = [mount for mount in mountinfo.read() if is_within(Folder(path), Folder(mount.mount_point))]
+    kind = max(reversed(above), key=lambda mount: len(mount.mount_point)).file_system if above else ""
+    return kind if kind.partition(".")[0] in _REMOTE_TYPES else ""
 
 
 def detach_tree(path: str) -> None:

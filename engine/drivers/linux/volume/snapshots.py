@@ -132,6 +132,21 @@ class LinuxSnapshotFiles:
         with as_driver_error("list snapshots"):
             return await trio.to_thread.run_sync(stored_ids, self._layout.volume_copies(DataFolder.SNAPSHOTS))
 
+    async def remote_type(self, data: Data) -> str:
+        path = await self.real_path(self._tree(data if isinstance(data, Folder) else data.name).source)
+        with contextlib.suppress(OSError, ValueError):  # A folder that is missing will be on the file system above it.
+            await user_paths.access(path, functools.partial(user_paths.trigger_automount, path))
+        return await trio.to_thread.run_sync(user_paths.remote_type, path)
+
+    async def is_empty(self, data: Data) -> bool:
+        def is_empty() -> bool:
+            with os.scandir(path) as entries:
+                return next(entries, None) is None
+
+        path = self._tree(data if isinstance(data, Folder) else data.name).source
+        with as_driver_error("list folder"):
+            return await user_paths.access(path, is_empty)
+
     async def real_path(self, path: str) -> str:
         try:
             return await user_paths.access(path, functools.partial(os.path.realpath, path))

@@ -58,8 +58,6 @@ _DIRECT_WRITE_NS_MAX = 120 * 1_000_000_000
 """How long a write with O_DIRECT is taken to last at most. After this time, the kernel reports a task as hung."""
 _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
 """The magic numbers of ext4, xfs, btrfs and f2fs."""
-_NFS_PLACEHOLDER = b".nfs"
-"""The prefix of the name that NFS gives a deleted file while it is open. Only the last close removes that name."""
 _EXACT = Copy(is_layer=True)
 """A volume can hold the layers of another engine."""
 
@@ -367,6 +365,3 @@ def remove_entry(directory: int, name: bytes) -> None:
         pass
     except IsADirectoryError:
         remove_tree(directory, name)
-    except OSError as error:
-        if error.errno != errno.EBUSY or not name.startswith(_NFS_PLACEHOLDER):
-            raise
