@@ -317,6 +317,7 @@ class SimulatedHistories(Histories):
         self.file = replace(self.file, version=next(self.numbers), fault="damage", on_failure=label)
         self.host.up_without_a_snapshot(self.file)
         self.model.containers = self.ids()
+        self.note_states()
         self.host.leave_alone(events)
         if self.model.block(label):
             assert self.not_running() == self.jobs()
