@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands.volumes import plugins, shell
-from tests.support.engine import ROOT, Engine
+from tests.support.engine import ROOT, Engine, run_ishmaeld
 from tests.support.trees import describe_tree
 
 __all__ = ["plugins"]
@@ -45,6 +45,30 @@ def test_a_restore_on_a_share_changes_nothing_and_the_guide_brings_the_data_back
     section = (ROOT / "docs/guides/snapshots.md").read_text().partition("## Data on a share")[2]
     shell(engine, share, " && ".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[0].splitlines()))
     assert [(share / name / "page").read_text() for name in ("config", "config.before")] == ["first", "second"]
+
+
+def test_the_dry_run_refuses_while_a_restore_on_a_share_is_unfinished(engine: Engine, tmp_path: Path) -> None:
+    """Only an earlier version begins such a restore, so here the folder becomes a share afterwards."""
+    if shutil.which("bindfs") is None:
+        pytest.skip("needs bindfs")
+    (config := tmp_path / "config").mkdir()
+    (config / "page").write_text("first")
+    engine.cli("create", "-v", f"{config}:/config", "busybox")
+    engine.cli("snapshot", "create", "--name=monday", str(config))
+    (config / "page").write_text("second")
+    subprocess.run(["chattr", "+i", config / "page"], check=True)
+    failure = engine.cli("snapshot", "restore", f"{config}@monday", check=False).stderr
+    subprocess.run(["chattr", "-i", config / "page"], check=True)
+    assert "is incomplete" in failure
+    subprocess.run(["bindfs", "-o", "nonempty", config, config], check=True)
+    try:
+        refused = run_ishmaeld("dry-run", *engine.arguments)
+        assert refused.returncode != 0 and f"The restore of {config} is unfinished" in refused.stderr
+        assert (config / "page").read_text() == "second"
+        engine.cli("snapshot", "rm", f"{config}@monday")
+        assert run_ishmaeld("dry-run", *engine.arguments).returncode == 0
+    finally:
+        subprocess.run(["umount", "--lazy", config], check=True)
 
 
 def test_a_project_is_imported_into_a_new_folder_on_a_share(engine: Engine, share: Path) -> None:
