@@ -60,7 +60,7 @@ nav:
           - guides/devices.md
           - guides/monitor.md
           - guides/plugins.md
-          - guides/upgrade.md
+          - guides/upgrade-the-engine.md
       - Find out what happened:
           - guides/troubleshoot.md
           - guides/investigate.md
@@ -99,6 +99,9 @@ nav:
       - reference/config.md
       - reference/api-extensions.md
       - reference/differences.md
+      - reference/supported.md
+      - reference/known-issues.md
+      - reference/advisories.md
       - reference/stability.md
       - reference/events.md
       - reference/actions.md

@@ -7,6 +7,8 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from benchmarks.comparison.chart import growth_chart
 from benchmarks.comparison.results import GROWTH, ISHMAEL, EngineResults, Results
 
@@ -41,8 +43,8 @@ ROWS = [
     Row("cached-build", "cached_build_cpu_ms", "Build and push 200 MB from a cache, on an empty engine: CPU time"),
     Row("cached-build", "cached_build_mib", "The same: disk space"),
     Row("restart", "engine_start_ms", "Start the engine with 100 containers"),
-    Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle", is_in_readme=True),
-    Row("health-writes", "health_mb_a_day", "The same with 30 health checks", is_in_readme=True),
+    Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle"),
+    Row("health-writes", "health_mb_a_day", "Written to disk in a day with 30 health checks", is_in_readme=True),
     Row("memory", "idle_mib", "Memory when idle", is_in_readme=True),
     Row("memory", "running_mib", "Memory with 20 running containers", is_in_readme=True),
 ]
@@ -139,6 +141,10 @@ def full_table(results: Results) -> str:
 
 
 def small_table(results: Results) -> str:
+    """Return the README's table. It leaves out the distribution's old dockerd if moby was measured too."""
+    has_moby = any(name.startswith("moby") for name in results.engines)
+    engines = {name: each for name, each in results.engines.items() if not (has_moby and name.startswith("dockerd"))}
+    results = replace(results, engines=engines)
     body = table(results, measured_lines(results, [row for row in ROWS if row.is_in_readme]))
     note = f"{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."
     return f"{body}\n\n{textwrap.fill(note + clients_note(results), 120)}"

@@ -49,7 +49,7 @@ def test_install_and_other_pages_about_the_configuration(own_engine: Engine, tmp
         Guide("getting-started/install.md", tmp_path),
         Guide("guides/registries.md", tmp_path),
         Guide("guides/troubleshoot.md", tmp_path, {"/run/docker.sock": own_engine.socket}),
-        Guide("guides/upgrade.md", tmp_path),
+        Guide("guides/upgrade-the-engine.md", tmp_path),
         Guide("guides/logs.md", tmp_path),
     ):
         with guide:

@@ -38,7 +38,12 @@ def test_an_exec_continues_and_a_foreground_run_loses_its_exit_code(engine: Engi
     assert statuses == {"run": 125, "exec": 7, "logs": 1}
     assert engine.out("wait", "job") == "7"
 
-    page = (ROOT / "docs/guides/upgrade.md").read_text().partition("## What clients notice")[2].partition("\n## ")[0]
+    page = (
+        (ROOT / "docs/guides/upgrade-the-engine.md")
+        .read_text()
+        .partition("## What clients notice")[2]
+        .partition("\n## ")[0]
+    )
     assert [
         words for words in ("exit code 125", "`docker exec`", "`docker logs -f`", "fd://") if words not in page
     ] == []

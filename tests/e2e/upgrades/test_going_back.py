@@ -1,4 +1,4 @@
-"""The section "Go back" of docs/guides/upgrade.md: a restored log loses no file, and starts nothing on newer data."""
+"""A restored log loses no file, and starts nothing on newer data ("Go back" in upgrade-the-engine.md)."""
 
 from __future__ import annotations
 
