@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import email.utils
 import hashlib
+import json
 import os
 import re
 import shutil
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+import uuid
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
@@ -90,6 +92,23 @@ def runtime_lock() -> str:
     return "".join(entry for entry in entries if entry.partition("==")[0] in names)
 
 
+def bill_of_materials() -> str:
+    """Return the libraries that every package bundles, as a CycloneDX document."""
+    libraries = re.findall(r"^([\w.-]+)==([^\s;]+)", runtime_lock(), re.MULTILINE)
+    document = {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "serialNumber": uuid.uuid5(uuid.NAMESPACE_OID, f"{ENGINE_VERSION} {libraries}").urn,
+        "version": 1,
+        "metadata": {"component": {"type": "application", "name": PROJECT["name"], "version": ENGINE_VERSION}},
+        "components": [
+            {"type": "library", "name": name, "version": version, "purl": f"pkg:pypi/{name}@{version}"}
+            for name, version in libraries
+        ],
+    }
+    return json.dumps(document, indent=2) + "\n"
+
+
 def install_locked(lock: Path, target: Path, python: str, architecture: str = "") -> None:
     """Install the wheels of a lock file into a folder, for a version of Python and a key of `WHEEL_MACHINES`.
 
@@ -159,7 +178,8 @@ def deb(scratch: Path, output: Path, python: str, versions: Sequence[str], archi
     tree, wheel = scratch / "tree", build_wheel(scratch)
     build = _lay_out(tree / "usr", "/usr", python, wheel, architecture)
     _compile(tree / "usr" / UNPACKED, python, f"/usr/{HOME}/versions/{build}")
-    output.mkdir(parents=True, exist_ok=True)
+    for folder in (tree / "usr/share/doc/ishmael", output):
+        _write(folder / "sbom.cdx.json", bill_of_materials(), 0o644)
     _progress(f"Wrote {shutil.copy(wheel, output)}")
     architecture = architecture or subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     for version in versions:

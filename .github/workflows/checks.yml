@@ -22,14 +22,28 @@ jobs:
       - run: sudo chown -R "$USER" .
       - run: make check quick
 
+  pythons:
+    name: List the versions of Python
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      versions: ${{ steps.list.outputs.versions }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "versions=$(python3 -m scripts.pythons)" >> "$GITHUB_OUTPUT"
+
   test:
+    needs: pythons
     name: Tests on Python ${{ matrix.python }}, ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.13"]
+        python: ${{ fromJSON(needs.pythons.outputs.versions) }}
         runner: [ubuntu-24.04]
         include:
           - python: "3.12"

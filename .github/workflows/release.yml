@@ -16,7 +16,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
+      artifact-metadata: write
+      attestations: write
       contents: write
+      id-token: write
     steps:
       - uses: actions/checkout@v4
         with:
@@ -24,13 +27,22 @@ jobs:
       - run: sudo make setup
       - name: Check the tag and write the release notes
         run: .venv/bin/python -m scripts.release_notes "$GITHUB_REF_NAME" > notes.md
-      - name: Build the wheel, and packages for Debian 12, Ubuntu 24.04 and Debian 13
+      - name: Build the wheel, a package for each Python and architecture, and the list of their contents
         run: |
-          for python in 3.11 3.12 3.13; do
+          for python in $(python3 -m scripts.pythons | jq -r '.[]'); do
             for architecture in amd64 arm64; do
               sudo make package FOR_PYTHON="$python" FOR_ARCHITECTURE="$architecture"
             done
           done
+      - name: Attest where the files were built
+        uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        with:
+          subject-path: dist/*
+      - name: Attest the contents of the packages
+        uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        with:
+          subject-path: dist/*.deb
+          sbom-path: dist/sbom.cdx.json
       - name: Publish
         run: |
           (cd dist && sha256sum -- *) > SHA256SUMS

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
+from importlib import metadata
 
 import pytest
 
 from engine.version import ENGINE_VERSION
+from scripts.package import bill_of_materials
+from scripts.pythons import PYTHONS
 from scripts.release_notes import CHANGELOG, release_notes
 from tests.architecture.imports import ROOT
 
@@ -24,6 +28,23 @@ def test_every_release_has_left_a_data_root() -> None:
     releases = set(re.findall(r"^## (\d+\.\d+\.\d+) ", CHANGELOG.read_text(), re.MULTILINE))
     roots = {path.name.removesuffix(".tar.xz") for path in (ROOT / "tests/e2e/daemon/roots").glob("*.tar.xz")}
     assert releases == roots
+
+
+def test_the_changelog_is_short_enough_for_users() -> None:
+    text = CHANGELOG.read_text()
+    assert len(text.split()) <= 5000
+    assert max(len(section.splitlines()) for section in text.split("\n## ")) <= 80
+
+
+def test_the_page_of_what_is_supported_names_each_python() -> None:
+    rows = (ROOT / "docs/reference/supported.md").read_text().partition("## Python")[2].partition("\n## ")[0]
+    assert sorted(set(re.findall(r"\b3\.\d\d\b", rows))) == PYTHONS
+
+
+def test_the_bill_of_materials_has_the_engines_libraries_and_no_tools() -> None:
+    purls = {component["purl"] for component in json.loads(bill_of_materials())["components"]}
+    assert f"pkg:pypi/trio@{metadata.version('trio')}" in purls
+    assert not [purl for purl in purls if "pytest" in purl]
 
 
 def test_the_files_that_the_notice_names_exist() -> None:

@@ -15,7 +15,7 @@ from tests.support.engine import Engine
 from tests.support.storage.power_loss import running_machine
 from tests.support.trees import describe_tree
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900), only_in_trial("file-systems")]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900), only_in_trial("guest")]
 DISK_BYTES = 400 << 20
 """xfs needs 300 MiB."""
 

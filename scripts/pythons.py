@@ -1,0 +1,13 @@
+"""Prints the versions of Python that have a package, as JSON: `python3 -m scripts.pythons`. It needs no library."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from pathlib import Path
+
+_PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+PYTHONS = [each.rpartition(" ")[2] for each in _PROJECT["classifiers"] if each.startswith("Programming Language")]
+
+if __name__ == "__main__":
+    print(json.dumps(PYTHONS))
