@@ -266,7 +266,7 @@ class Images(_Part[ImageState]):
         """Return the ways from a target to all its local images, in the order of the index."""
         index = self._indexes.get(target.digest)
         choices = []
-        for entry in index.entries if index else (Entry(digest=target.digest),):
+        for entry in index.entries if index else (Entry(digest=target.digest, platform=target.platform),):
             image = self._image_of(entry)
             if image is not None and image.image_id not in target.without:
                 manifest = self._manifests.get(entry.digest)

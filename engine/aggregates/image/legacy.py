@@ -18,6 +18,8 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target
 
+_DEFAULT_VARIANTS = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
+
 
 class ImageIndexed(Event, frozen=True, kw_only=True):
     """Up to version 0.5: the image is in an index, or has a further manifest if `index` is the same as `manifest`.
@@ -47,11 +49,13 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         names: The targets of its names, and of its id if it came with a manifest.
         documents: What came with each index or manifest, by the digest of that.
+        platforms: The image's platform in each further manifest, if that differs from the one with which it came first.
         blobs: All blobs that those events have named.
     """
 
     names: Mapping[str, Target] = {}
     documents: Mapping[Digest, Documents] = {}
+    platforms: Mapping[Digest, Platform] = {}
     blobs: frozenset[Digest] = frozenset()
 
     @classmethod
@@ -70,7 +74,8 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         The target is pinned, because the name has run this image even if its index had a better one.
         """
         target_digest = Digest(digest) if digest in self.documents else self._digest_of_id(image_id)
-        target = Target(digest=target_digest, image_id=image_id, is_pinned=True)
+        platform = self.platforms.get(Digest(digest))
+        target = Target(digest=target_digest, image_id=image_id, is_pinned=True, platform=platform)
         return replace(self, names={**self.names, name: target})
 
     def without_name(self, name: str) -> LegacyRecords:
@@ -88,11 +93,10 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         own = (StoredManifest(descriptor=event.manifest, config=config, layers=event.layers),) if has_blobs else ()
         attestations = [_manifest(event.attestations)] if event.attestations else []
         others = [_manifest(blobs) for blobs in event.other_entries]
+        stated = _with_variant(event.platform) if event.platform else None
+        manifest_digest = event.manifest.digest if has_blobs else self._digest_of_id(image_id)
         entries = (
-            Entry(
-                digest=event.manifest.digest if has_blobs else self._digest_of_id(image_id),
-                platform=event.platform or platform,
-            ),
+            Entry(digest=manifest_digest, platform=stated or platform),
             *(Entry(digest=Digest(""), platform=better) for better in event.better_platforms),
             *(Entry(digest=other.descriptor.digest, subject=event.manifest.digest) for other in attestations),
             *(Entry(digest=other.descriptor.digest) for other in others),
@@ -102,6 +106,8 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         records = replace(self, blobs=self.blobs | documents.blobs | {event.manifest.digest})
         if documents.digests:
             records = replace(records, documents={**self.documents, digest: documents})
+        if stated and not indexes:
+            records = replace(records, platforms={**self.platforms, digest: stated})
         for name in self.names:
             if name.endswith(f"@{digest}"):
                 records = records.with_name(image_id, name, digest)
@@ -115,6 +121,14 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     def _digest_of_id(self, image_id: ImageID) -> Digest:
         return self.names[image_id].digest if image_id in self.names else Digest(image_id)
+
+
+def _with_variant(platform: Platform) -> Platform:
+    """Spell out a default variant, so that it counts instead of the one in the image's own platform.
+
+    Version 0.5 has taken that from the first index of the image, and not from its configuration.
+    """
+    return replace(platform, variant=platform.variant or _DEFAULT_VARIANTS.get(platform.architecture, ""))
 
 
 def _manifest(blobs: tuple[Descriptor, ...]) -> StoredManifest:

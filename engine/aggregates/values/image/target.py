@@ -22,12 +22,14 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         image_id: The image with which the name came. It is chosen among images that fit the host equally well.
         is_pinned: That image is chosen even if the index has a better one here, as for a tag that was given to an id.
         without: The images that `docker rmi --platform` has taken from this name, and that other names still have.
+        platform: For a manifest, what an index would state. Undo sets it if the index is gone, and so do names from 0.5.
     """
 
     digest: Digest
     image_id: ImageID
     is_pinned: bool = False
     without: tuple[ImageID, ...] = ()
+    platform: Platform | None = None
 
 
 def image_alone(image_id: ImageID) -> Target:
