@@ -65,11 +65,17 @@ def successors_of(records: Sequence[KeptState], views: Views) -> Successors:
 
 
 def successor_of_tag(tag: str, removed: Target, views: Views) -> ImageState | None:
-    """Return the image of a tag that has got both another target and another image since its removal."""
+    """Return the image of a tag that was given to another image since its removal.
+
+    Another platform of the same index does not count, unless the tag is or was pinned to one of them.
+    """
     current = views.images.named(tag)
-    if current is None or current.target.digest == removed.digest or current.image.image_id == removed.image_id:
+    if current is None or current.image.image_id == removed.image_id:
         return None
-    return current.image
+    is_narrowed = removed.image_id in current.target.without
+    is_pinned = removed.is_pinned or current.target.is_pinned
+    is_same_name = current.target.digest == removed.digest and (is_narrowed or not is_pinned)
+    return None if is_same_name else current.image
 
 
 def superseded(views: Views) -> set[str]:

@@ -10,6 +10,7 @@ from msgspec.structs import asdict, replace
 
 from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, NETWORK, VOLUME
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.image.name import SetImageName
 from engine.aggregates.kept import (
     KeptState,
     RestoreKept,
@@ -207,6 +208,34 @@ def test_an_existing_image_gets_its_tag_back_without_an_index_that_it_lacks(view
     images = restored(views, record, kept(image(image_id="second"), "second")).views(views).images
     assert images.names_of("id-shop").all == (tag("shop"),)
     assert images.resolve("shop").index is None
+
+
+def test_a_tag_whose_index_is_gone_gets_the_manifest_that_it_had_there(views: Views) -> None:
+    documents = index_of("id-shop")
+    record = kept(image(names={tag("shop"): "sha256:index"}, documents=documents), deleted=False)
+    put(views, image(names={}, documents=replace(documents, indexes=())))
+    views.images.rehearse(restore.commands_for([record], views, TERMS.by, 300))
+    resolved = views.images.resolve("shop")
+    assert (resolved.index, resolved.manifest) == (None, documents.manifests[0])
+
+
+@pytest.mark.parametrize(
+    ("was_pinned", "now", "is_successor"),
+    [
+        (False, {}, False),
+        (True, {}, True),
+        (False, {"is_pinned": True}, True),
+        (True, {"without": ("id-shop",)}, False),
+    ],
+)
+def test_another_platform_of_the_same_index_has_taken_a_tag_only_if_that_is_or_was_pinned(
+    views: Views, was_pinned: bool, now: dict[str, Any], is_successor: bool
+) -> None:
+    put(views, image("other", names={}, documents=index_of("id-other", "other")))
+    target = Target(digest="sha256:index", image_id="id-other", **now)
+    views.images.rehearse([SetImageName(name=tag("shop"), target=target)])
+    removed = Target(digest="sha256:index", image_id="id-shop", is_pinned=was_pinned)
+    assert (successors.successor_of_tag(tag("shop"), removed, views) is not None) == is_successor
 
 
 @pytest.mark.parametrize(
