@@ -407,11 +407,14 @@ def _image_platform(platform: WirePlatform) -> Platform:
 
 
 def _digest_in(images: Images, state: ImageState, reference: Reference) -> str:
-    """Return an image's digest in the reference's repository; "" for one that was never in a registry."""
+    """Return the digest that a name's index or manifest has in its repository; "" if it was never there.
+
+    Other digests of the image do not count, because they may stand for other blobs.
+    """
     if reference.digest:
         return reference.digest
     prefix = f"{reference.repository}@"
-    names = images.names_leading_to(state.image_id).digests
-    digests = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
-    target = images.resolve_image(state, str(reference)).target
-    return min(digests, key=lambda digest: digest != target.digest, default="")
+    names = (name for name in images.names_leading_to(state.image_id).digests if name.startswith(prefix))
+    digests = {images.resolve(name).target.digest: name.removeprefix(prefix) for name in names}
+    named = images.resolve_image(state, str(reference))
+    return digests.get(named.target.digest) or digests.get(named.digest, "")

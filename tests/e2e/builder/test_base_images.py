@@ -127,7 +127,7 @@ def test_a_prune_of_the_cache_removes_the_bases_that_only_builds_have_fetched(
     engine.cli("run", "--rm", "app", "cat", "/made")
 
 
-@pytest.mark.parametrize("way", ["remote base", "pinned base", "local base", "copy", "commit"])
+@pytest.mark.parametrize("way", ["remote base", "pinned base", "local base", "retagged base", "copy", "commit"])
 def test_an_image_inherits_the_blobs_that_came_with_the_name_of_its_base(
     engine: Engine, tmp_path: Path, registry: TestRegistry, way: str
 ) -> None:
@@ -139,6 +139,10 @@ def test_an_image_inherits_the_blobs_that_came_with_the_name_of_its_base(
     engine.cli("pull", other)
     if way == "pinned base":
         base += f"@{digest}"
+    elif way == "retagged base":  # The name's new repository has only the digest of the other blobs.
+        engine.cli("pull", base)
+        engine.cli("tag", base, f"{other}:retagged")
+        base = f"{other}:retagged"
     elif way != "remote base":
         engine.cli("pull", base)
     if way == "commit":
