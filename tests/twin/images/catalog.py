@@ -36,6 +36,8 @@ LABEL = "image"
 """The label that has an image's name in the catalog. Each image also has that name in the file /image."""
 LEGACY = "legacy"
 """An archive without manifests, as Docker wrote them before version 25. No registry has it."""
+SPARE = "spare"
+"""An image that no history draws, and no index lists."""
 
 MANIFESTS = ("host-1", "host-1.zstd", "host-2", "host-3.docker", "other-1", "v6", "twice")
 INDEXES = (
@@ -95,6 +97,7 @@ class Catalog:
         self._image("twice", HOST, "gzip", "zstd")
         self._image("v6", "linux/arm")  # As with many real images, only an index states the variant.
         self._image("v7", V7)
+        self._image(SPARE, HOST)
         self._image("windows", f"windows/{ARCHITECTURE}")
 
     def _add_indexes(self) -> None:

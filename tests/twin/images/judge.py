@@ -21,8 +21,8 @@ from typing import Any, TypeVar
 
 from tests.support.engine import Daemon
 from tests.twin.differences import ABSENT, OBJECTS
-from tests.twin.images.catalog import HOST, HOSTILE, OLDER_VARIANTS, PLATFORMS, Catalog, children
-from tests.twin.images.client import DEFAULT, OK, ImageClient, Outcome
+from tests.twin.images.catalog import HOST, HOSTILE, OLDER_VARIANTS, PLATFORMS, SPARE, Catalog, children
+from tests.twin.images.client import DEFAULT, OK, ImageClient, Outcome, full_name
 from tests.twin.images.commands import (
     Build,
     By,
@@ -104,6 +104,8 @@ class Judge:
         return self._twins.both(lambda daemon: action(self._clients[daemon]))
 
     def _do(self, command: Command) -> None:
+        if isinstance(command, Load):
+            self._remove_children(command.documents)
         self._twins.history.append(repr(command))
         self._twins.counts["commands"] += 1
         if isinstance(command, Undone):
@@ -123,6 +125,8 @@ class Judge:
         """Compare the outcomes of a command that may have changed names, and then the names."""
         if isinstance(command, Pull) and docker["status"] == OK:
             self._complete_dockers_pull(command)
+        elif isinstance(command, Load) and command.platform:
+            self._collect_dockers_content()
         dockers_before, before = self._dockers, self._ishmaels
         self._observe()
         self._origins.note(command if docker["status"] == OK else None, self._dockers)
@@ -157,6 +161,23 @@ class Judge:
             self._docker.load({"layers:1": manifest[0]})
             self._docker.remove("layers:1")
             self._twins.counts["pulls of dockerd that lacked layers"] += 1
+
+    def _collect_dockers_content(self) -> None:
+        """Let dockerd delete now what it would delete at some later moment. The removal of an image waits for that."""
+        self._docker.load({"spare:1": SPARE})
+        self._docker.remove("spare:1")
+
+    def _remove_children(self, names: Collection[str]) -> None:
+        """Remove those of the names that have a parent in dockerd, before a load sets them.
+
+        dockerd's load leaves the former image's parent on the name. An image can so become its own ancestor, and
+        `rmi` then follows the parents for ever.
+        """
+        tags = {tag for row in self._docker.rows() if row["ParentId"] for tag in row["RepoTags"]}
+        for name in names:
+            if full_name(name) in tags:
+                self._twins.counts["names with a parent removed before a load"] += 1
+                self._do(Remove(name, force=True))
 
     def _conditions(self, command: Command) -> list[str]:
         """Return the facts about a command that patterns can depend on."""

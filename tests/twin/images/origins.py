@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tests.twin.images.catalog import HOST, Catalog
-from tests.twin.images.commands import Command, Load, Pull, Remove
+from tests.twin.images.commands import Command, Load, Pull, Remove, Rescue, Tag
 from tests.twin.images.names import Name
 
 
@@ -17,21 +17,34 @@ class Origins:
         self._documents: Mapping[str, str] = {}
         self._brought: dict[str, set[str]] = {}
         self._removed: dict[str, set[str]] = {}
+        self._removed_earlier: dict[str, set[str]] = {}
+        self._passed_over: dict[str, set[str]] = {}
 
     def note(self, command: Command | None, names: Mapping[str, Name]) -> None:
         """Take note of a command, or None for one that has failed, and of the names that exist after it."""
         self._removed = {}
+        earlier = self._removed_earlier
         match command:
             case Pull():
                 self._bring(command.document, command.platform or HOST)
+                earlier.pop(command.name, None)
             case Load():
-                for document in command.documents.values():
+                for name, document in command.documents.items():
+                    self._passed_over[document] = set(self._catalog.manifests(document))
                     self._bring(document, command.platform or None)
+                    earlier.pop(name, None)
+            case Tag():
+                earlier[command.new_name] = earlier.get(command.name, set())
+            case Rescue():
+                former = earlier.get(command.name, set())
+                earlier[command.name] = earlier.get(command.successor, set())
+                earlier[command.new_name] = former
             case Remove() if command.platform:
                 document = self._documents[command.name]
                 image = self._catalog.manifests(document, command.platform)[0].partition(".")[0]
                 removed = {each for each in self._catalog.manifests(document) if each.partition(".")[0] == image}
                 self._removed = {command.name: removed}
+                earlier[command.name] = earlier.get(command.name, set()) | removed
                 if list(self._documents.values()).count(document) == 1:  # Otherwise the engine's other names keep it.
                     self._brought[document] = self._brought.get(document, set()) - removed
         self._documents = {name: state.document for name, state in names.items()}
@@ -39,7 +52,9 @@ class Origins:
             del self._brought[document]
 
     def _bring(self, document: str, platform: str | None) -> None:
-        self._brought.setdefault(document, set()).update(self._catalog.manifests(document, platform))
+        manifests = self._catalog.manifests(document, platform)
+        self._brought.setdefault(document, set()).update(manifests)
+        self._passed_over.get(document, set()).difference_update(manifests)
 
     def of(self, manifest: str, name: str, document: str) -> str:
         """Return why a name that refers to the document has the manifest."""
@@ -47,6 +62,10 @@ class Origins:
             return "just removed"
         if not self._catalog.entries(document) or manifest not in self._catalog.manifests(document):
             return "its own"
-        if manifest in self._brought.get(document, ()):
-            return "its own"
-        return "of another name" if any(manifest in brought for brought in self._brought.values()) else "left over"
+        if not any(manifest in brought for brought in self._brought.values()):
+            return "left over"
+        if manifest in self._removed_earlier.get(name, ()):
+            return "removed earlier"
+        if manifest in self._passed_over.get(document, ()):
+            return "passed over by a load"
+        return "its own" if manifest in self._brought.get(document, ()) else "of another name"

@@ -9,7 +9,7 @@ import pytest
 
 from tests.sampling import SEED, sample_size
 from tests.support.engine import Daemon
-from tests.twin.images.catalog import OTHER, V6, V7
+from tests.twin.images.catalog import HOST, OTHER, V6, V7
 from tests.twin.images.commands import (
     Build,
     Command,
@@ -52,10 +52,27 @@ FIXED: dict[str, list[Command]] = {
         Build("a:1", "b:1", "built", OTHER, buildkit=True),
         Commit("a:1", "c:1", "committed"),
     ],
+    "a base whose repository had another compression": [
+        Pull("a:1", "host-1"),
+        Load({"a:1": "host-1.zstd"}),
+        Build("a:1", "b:1", "built"),
+    ],
     "undo": [
         Load({"a:1": "attested", "b:1": "host-2"}),
         Undone(Remove("a:1")),
         Undone(Prune(everything=True), after_push=True),
+    ],
+    "a load of one platform": [Load({"a:1": "pair"}), Load({"b:1": "pair"}, HOST)],
+    "a removed platform comes with another name": [
+        Load({"a:1": "pair", "b:1": "pair.next"}),
+        Remove("a:1", OTHER, force=True),
+        Pull("c:1", "foreign", OTHER),
+    ],
+    "a load replaces a child with its parent": [
+        Load({"a:1": "host-1"}),
+        Commit("a:1", "a:1", "committed"),
+        Load({"a:1": "host-1"}),
+        Remove("a:1"),
     ],
     "a stranger's index": [Load({"b:1": "forged-attestation"}), Load({"a:1": "pair"}), Tag("a:1", "c:1", by="id")],
 }
