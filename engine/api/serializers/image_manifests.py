@@ -43,16 +43,16 @@ def of_entry(
     """
     manifest = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
     annotations = entry.get("annotations") or {}
+    blobs = attachments[entry["digest"]].blobs if entry["digest"] in attachments else ()
+    content = sum(blob.size for blob in blobs)
     if ATTESTATION in annotations:
-        blobs = attachments[entry["digest"]].blobs if entry["digest"] in attachments else ()
-        content = sum(blob.size for blob in blobs)
         document = _summary(manifest, "attestation", content=content, unpacked=0, available=bool(blobs))
         return document | {"AttestationData": {"For": annotations.get(ATTESTATION_OF, "")}}
     if (image := local_images.get(entry["digest"])) and image.resolved.manifest is not None:
         return _image(manifest, image)
     if entry.get("mediaType") not in MANIFESTS:
         return _summary(manifest, "unknown", content=0, unpacked=0, available=False)
-    document = _summary(manifest, "image", content=0, unpacked=0, available=False)
+    document = _summary(manifest, "image", content=content, unpacked=0, available=bool(blobs))
     platform = entry.get("platform") or {"architecture": "", "os": ""}
     return document | {"ImageData": {"Platform": platform, "Containers": [], "Size": {"Unpacked": 0}}}
 

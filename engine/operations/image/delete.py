@@ -75,6 +75,7 @@ class ImageRemovals:
     ) -> list[Record]:
         """Take single platforms from a name. Their images are deleted unless other names have them too.
 
+        A deleted platform is reported by the digest of its manifest, which `docker images --tree` shows as its id.
         Source: moby daemon/containerd/image_delete.go.
         """
         if not force:
@@ -82,10 +83,13 @@ class ImageRemovals:
             raise Rejected(Reason.INVALID, message)
         records: list[Record] = []
         for platform in platforms:
-            removed = await self._perform(
-                partial(self._plans.of_platform, reference, platform), prune=False, cause=cause
-            )
-            records += removed or [{"Untagged": f"{reference} ({platform})"}]
+            resolved = self._store.views.images.resolve_exactly(reference, platform)
+            plan = partial(self._plans.of_platform, reference, platform)
+            removed = await self._perform(plan, prune=False, cause=cause)
+            reported = [record for record in removed if "Untagged" in record]
+            if {"Deleted": resolved.image.image_id} in removed:
+                reported.append({"Deleted": resolved.digest})
+            records += reported or [{"Untagged": f"{reference} ({platform})"}]
         return records
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[Record], int]:

@@ -67,7 +67,7 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
             raise Rejected(Reason.NOT_IMPLEMENTED, "attestations need the feature containerd-snapshotter")
         platforms = query.all("platform")
         if len(platforms) > 1:
-            raise Rejected(Reason.INVALID, "only one platform value is supported")
+            raise Rejected(Reason.INVALID, "only one platform value is currently supported")
         resolved = resolve(name, platforms[0] if platforms else "")
         statements = await images.statements(resolved, query.all("type"), with_bodies=query.flag("statement"))
         return json_response(statements)

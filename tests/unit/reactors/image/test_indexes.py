@@ -113,8 +113,7 @@ async def test_single_platforms_are_removed_and_the_name_stays_with_the_others(t
         other = urllib.parse.quote('{"os":"linux","architecture":"arm","variant":"v7"}')
         assert (await engine.ask("DELETE", f"/images/multi?force=1&platforms={other}"))[0] == 404
         _, records = await engine.ask("DELETE", f"/images/multi?force=1&platforms={native}")
-        assert {"Deleted": NATIVE.image_id} in records
-        assert not [record for record in records if "Untagged" in record]
+        assert records == [{"Deleted": digest(NATIVE.manifest)}]
         (entry,) = await listed(engine)
         assert (entry["Id"], entry["RepoTags"]) == (FOREIGN.image_id, ["multi:latest"])
         assert (entry["RepoDigests"], entry["Descriptor"]["digest"]) == ([f"multi@{index}"], index)
@@ -655,6 +654,8 @@ async def test_a_load_passes_over_the_images_of_an_index_for_other_systems(tmp_p
     async with running_engine(tmp_path) as engine:
         lines = await engine.lines("POST", "/images/load", archive)
         assert lines == [{"stream": f"Loaded image ID: {NATIVE.image_id}\n"}]
+        _, inspected = await engine.ask("GET", f"/images/{index}/json?manifests=1")
+        assert [row["Available"] for row in inspected["Manifests"]] == [True, True], "both can be saved and pushed"
 
 
 async def test_each_name_of_an_image_keeps_the_manifest_with_which_it_came(tmp_path: Path) -> None:
