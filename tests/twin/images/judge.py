@@ -25,7 +25,6 @@ from tests.twin.images.catalog import HOST, HOSTILE, OLDER_VARIANTS, PLATFORMS, 
 from tests.twin.images.client import DEFAULT, OK, ImageClient, Outcome, full_name
 from tests.twin.images.commands import (
     Build,
-    By,
     Command,
     Commit,
     Load,
@@ -46,9 +45,8 @@ from tests.twin.images.registry import ADDRESS, Registry
 from tests.twin.twins import DivergedError, Twins
 
 T = TypeVar("T")
-SHARED_ID, UNLISTED = "shared id", "unlisted platform"
+SHARED_ID, UNLISTED, ONLY_FOREIGN = "shared id", "unlisted platform", "only foreign platforms"
 _WithName = Tag | Rescue | Build | Commit | Run | Save | Push | Remove
-_IDS: tuple[By, ...] = ("id", "platform id")
 _HISTORY_NUMBERS = itertools.count()
 
 
@@ -141,6 +139,7 @@ class Judge:
             effects = (_effect(dockers_before, self._dockers), _effect(before, self._ishmaels))
             self._twins.compare(f"{topic}.failure", *effects)
         is_excused = has_failed or has_shared_id or (docker["status"] == OK) != (ishmael["status"] == OK)
+        is_excused = is_excused or docker.get("image") != ishmael.get("image")
         self._compare_names(self._names_changed_by(command, before) if is_excused else ())
 
     def _observe(self) -> None:
@@ -193,6 +192,9 @@ class Judge:
             conditions.append(SHARED_ID)
         if self._is_unlisted(document, getattr(command, "platform", DEFAULT)):
             conditions.append(UNLISTED)
+        images = self._dockers[command.name].images
+        if isinstance(command, Run | Commit) and not command.platform and HOST not in images and len(images) > 1:
+            conditions.append(ONLY_FOREIGN)
         return conditions
 
     def _has_shared_id(self, command: _WithName) -> bool:
@@ -205,7 +207,8 @@ class Judge:
         if self._has_digests_of_other_targets(image_id, command.name):
             return True
         if isinstance(command, Rescue):  # An image that has lost its name may be a platform of another one.
-            return any(image_id == reference(self._ishmael, name, by) for name in others for by in _IDS)
+            images = (self._ishmael.inspect(name, platform) for name in others for platform in PLATFORMS)
+            return any(image and image["Id"] == image_id for image in images)
         return by == "platform id" or any(self._ishmaels[name].id == image_id for name in others)
 
     def _has_digests_of_other_targets(self, image_id: str, name: str) -> bool:
