@@ -109,10 +109,16 @@ class RemovalPlans:
             without_image = replace(targets[name], without=(*targets[name].without, state.image_id))
             if rest := self._images.default_of(without_image):
                 is_pinned = targets[name].is_pinned and rest.image.image_id == targets[name].image_id
-                target = targets[name] if delete else without_image
-                narrowed[name] = replace(target, image_id=rest.image.image_id, is_pinned=is_pinned)
+                target = replace(targets[name], image_id=rest.image.image_id, is_pinned=is_pinned)
+                # Otherwise the name is as before when undo brings the image back, and undo need not keep it.
+                is_recorded = not delete or self._meaning(target) != self._meaning(targets[name])
+                narrowed[name] = replace(target, without=without_image.without) if is_recorded else target
         emptied = Names.of(name for name in given if name not in narrowed).all
         return Removal(image=state, names=emptied, delete=delete, narrowed=narrowed)
+
+    def _meaning(self, target: Target) -> ImageID | None:
+        resolved = self._images.default_of(target)
+        return resolved.image.image_id if resolved else None
 
     def _by_digest(self, resolved: Resolved, force: bool) -> Removal:
         """Like `_by_id`, but the image stays with its tags that refer to something else."""

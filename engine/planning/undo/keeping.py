@@ -175,8 +175,7 @@ def image(terms: Terms | None, images: Images, removal: Removal, *, needs_space:
         parent=state.parent,
         origin="undo",
     )
-    # A name that loses a deleted image gets it back with the image, because its index still lists it.
-    names = removal.names if removal.delete else (*removal.names, *removal.narrowed)
+    names = (*removal.names, *(name for name, target in removal.narrowed.items() if state.image_id in target.without))
     targets = {name: images.resolve(name).current_target for name in names}
     removed_image = RemovedImage(
         added=added,

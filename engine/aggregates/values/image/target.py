@@ -21,8 +21,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         digest: The digest of an index, a manifest or a configuration.
         image_id: The image with which the name came. It is chosen among images that fit the host equally well.
         is_pinned: That image is chosen even if the index has a better one here, as for a tag that was given to an id.
-        without: The images that `docker rmi --platform` has taken from this name, and that other names still have.
-        platform: For a manifest, what an index would state. Undo sets it if the index is gone, and so do names from 0.5.
+        without: The images that `docker rmi --platform` has taken from this name, even if they are here.
+        platform: For a manifest, what an index would state. Set by undo if the index is gone, and for names from 0.5.
     """
 
     digest: Digest

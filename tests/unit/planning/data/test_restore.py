@@ -10,6 +10,7 @@ from msgspec.structs import asdict, replace
 
 from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, NETWORK, VOLUME
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.image.image import ReportImageRemoved
 from engine.aggregates.image.name import SetImageName
 from engine.aggregates.kept import (
     KeptState,
@@ -17,12 +18,15 @@ from engine.aggregates.kept import (
 )
 from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, HostConfig
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.signature import Signature
-from engine.aggregates.values.image.target import Target
+from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, Target
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.config.daemon import AddressPool
 from engine.lib.errors import Reason
+from engine.planning.claims import Claims
+from engine.planning.image.removal import RemovalPlans
 from engine.planning.network.host_ranges import HostRanges
 from engine.planning.network.ipam import AddressSpace
 from engine.planning.transactions import EphemeralRange
@@ -217,6 +221,22 @@ def test_a_tag_whose_index_is_gone_gets_the_manifest_that_it_had_there(views: Vi
     views.images.rehearse(restore.commands_for([record], views, TERMS.by, 300))
     resolved = views.images.resolve("shop")
     assert (resolved.index, resolved.manifest) == (None, documents.manifests[0])
+
+
+def test_a_name_means_a_removed_platform_again_that_fits_no_better_than_another(views: Views) -> None:
+    platform = Platform(os="linux", architecture="s390x")
+    other, shop = index_of("id-other", "other").manifests[0], index_of("id-shop").manifests[0]
+    manifests = (replace(other, descriptor=blob("other-manifest")), shop)
+    index = StoredIndex(descriptor=blob("index"), entries=tuple(Entry(digest=m.descriptor.digest) for m in manifests))
+    documents = Documents(indexes=(index,), manifests=manifests)
+    put(views, image("other", names={}, platform=replace(platform, architecture="riscv64")))
+    put(views, image(names={tag("shop"): "sha256:index"}, platform=platform, documents=documents))
+    removal = RemovalPlans(Claims(views, Mock(pending=lambda _: ()))).of_platform("shop", platform)
+    (keep,) = keeping.image(TERMS, views.images, removal)
+    views.images.rehearse((*removal.commands(views.images, 200), ReportImageRemoved(image_id="id-shop", layers=())))
+    assert views.images.find("shop").image_id == "id-other"
+    views.images.rehearse(restore.commands_for([replace(SHOP, removed=keep.removed)], views, TERMS.by, 300))
+    assert views.images.find("shop").image_id == "id-shop"
 
 
 @pytest.mark.parametrize(
