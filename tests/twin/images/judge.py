@@ -221,6 +221,12 @@ class Judge:
         """Whether a platform can run older variants, and the document has no entry for it."""
         return platform in OLDER_VARIANTS and not self._catalog.lists(document, platform)
 
+    def _lacks_layers(self, name: Name, platform: str) -> bool:
+        """Whether dockerd shows an image of an index, and also that none of its manifests is available."""
+        if platform not in name.images or not self._catalog.entries(name.document):
+            return False
+        return name.images[platform].partition("/")[0] not in (each.partition(".")[0] for each in name.manifests)
+
     def _names_changed_by(self, command: Command, before: Mapping[str, Name]) -> Collection[str]:
         """Return the names that a command may give or remove."""
         match command:
@@ -287,7 +293,8 @@ class Judge:
         for platform in PLATFORMS:
             condition = f"[{UNLISTED}]" if self._is_unlisted(docker.document, platform) else ""
             dockers, ishmaels = (state.images.get(platform, ABSENT) for state in (docker, ishmael))
-            self._twins.compare(f"{topic}.{platform}{condition}", dockers, ishmaels)
+            remains = "[without layers]" if self._lacks_layers(docker, platform) else ""
+            self._twins.compare(f"{topic}.{platform}{remains or condition}", dockers, ishmaels)
             is_same = is_same and (dockers == ishmaels or bool(condition))
         return is_same or docker.document in HOSTILE  # A stranger's name stays, to show what it does to the others.
 
