@@ -166,6 +166,8 @@ class ImageClient:
             files = _files(body)
         except tarfile.ReadError as error:
             return {"status": f"500 the archive is damaged: {error}"}
+        if "index.json" not in files:
+            return {"status": "500 the archive is damaged: it has no index.json"}
         blobs = {digest(content): content for path, content in files.items() if path.startswith("blobs/")}
         entries = json.loads(files["index.json"])["manifests"] or []
         referrers = [entry for entry in entries if "io.containerd.manifest.subject" in entry.get("annotations", {})]

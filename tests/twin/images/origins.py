@@ -22,6 +22,9 @@ class Origins:
 
     def note(self, command: Command | None, names: Mapping[str, Name]) -> None:
         """Take note of a command, or None for one that has failed, and of the names that exist after it."""
+        # The judge has since removed the engine's other names that still had these.
+        for name, removed in self._removed.items():
+            self._brought.get(self._documents.get(name, ""), set()).difference_update(removed)
         self._removed = {}
         earlier = self._removed_earlier
         match command:
@@ -45,8 +48,6 @@ class Origins:
                 removed = {each for each in self._catalog.manifests(document) if each.partition(".")[0] == image}
                 self._removed = {command.name: removed}
                 earlier[command.name] = earlier.get(command.name, set()) | removed
-                if list(self._documents.values()).count(document) == 1:  # Otherwise the engine's other names keep it.
-                    self._brought[document] = self._brought.get(document, set()) - removed
         self._documents = {name: state.document for name, state in names.items()}
         for document in self._brought.keys() - self._documents.values():
             del self._brought[document]
