@@ -160,7 +160,7 @@ def network(terms: Terms | None, state: NetworkState) -> Commands:
 def image(terms: Terms | None, images: Images, removal: Removal, *, needs_space: bool = False) -> Commands:
     """Keep the names that an image loses, and the image if it is deleted.
 
-    With `needs_space`, its layers are kept only if no registry has had them.
+    With `needs_space`, its layers are kept only if a pull could not bring it back.
     """
     state = removal.image
     if terms is None or state.platform is None or state.config is None:
@@ -191,8 +191,18 @@ def image(terms: Terms | None, images: Images, removal: Removal, *, needs_space:
     )
     name = next((parse(name).familiar for name in names), short(state.image_id.removeprefix("sha256:")))
     removed = RemovedObject(kind=ObjectKind.IMAGE, key=state.image_id, name=name, image=removed_image)
-    pruned = "a prune does not keep layers that can be pulled again" if needs_space and state.sources else ""
+    is_pulled_again = needs_space and _was_in_registry(removed_image)
+    pruned = "a prune does not keep layers that can be pulled again" if is_pulled_again else ""
     return terms.keep(removed, (terms.no_room or terms.no_room_for_images or pruned) if removal.delete else "")
+
+
+def _was_in_registry(image: RemovedImage) -> bool:
+    """Whether a registry has had the image, all its indexes, and the targets of its tags."""
+    digests = {source.partition("@")[2] for source in image.sources}
+    digests |= {target.digest for target in image.digests.values()}  # A push may have compressed the layers.
+    needed = {target.digest for target in image.tags.values() if target.digest != target.image_id}
+    needed |= {index.descriptor.digest for index in image.documents.indexes}
+    return bool(image.sources) and needed <= digests
 
 
 def only_listed(terms: Terms | None, kind: ObjectKind, name: str, reason: str) -> Commands:

@@ -205,6 +205,17 @@ def test_the_layers_of_an_image_are_kept_if_there_is_room(
     assert [command.lost for command in commands] == lost
 
 
+@pytest.mark.parametrize("target", ["index", "manifest"])
+@pytest.mark.parametrize("was_pushed", [True, False])
+def test_a_prune_keeps_an_image_if_no_registry_has_had_the_target_of_its_tag(target: str, was_pushed: bool) -> None:
+    documents = index_of("id-shop") if target == "index" else replace(index_of("id-shop"), indexes=())
+    sources = frozenset({f"shop@sha256:{target if was_pushed else 'other'}"})
+    state = image(names={tag("shop"): f"sha256:{target}"}, documents=documents, sources=sources)
+    removal = Removal(image=state, names=(tag("shop"),), delete=True)
+    (command,) = keeping.image(TERMS, put_image(Images(), state), removal, needs_space=True)
+    assert bool(command.lost) == was_pushed
+
+
 def test_a_kept_image_has_the_names_that_it_has_lost() -> None:
     fields = distinct("created_at", "labels", "parent")
     image_id, digest = "sha256:" + "2" * 64, "docker.io/library/a@sha256:" + "1" * 64
