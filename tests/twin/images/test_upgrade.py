@@ -18,7 +18,7 @@ import pytest
 
 from tests.e2e.upgrades.releases import FORMER
 from tests.sampling import SEED, only_in_trial, sample_size
-from tests.support.engine import ROOT, Engine
+from tests.support.engine import ROOT, Daemon, Engine
 from tests.twin.differences import ABSENT, Difference, differences
 from tests.twin.images.catalog import PLATFORMS, Catalog
 from tests.twin.images.client import DEFAULT, OK, ImageClient, Outcome
@@ -26,6 +26,7 @@ from tests.twin.images.histories import RandomHistory
 from tests.twin.images.registry import registry_for
 
 pytestmark = [pytest.mark.root, only_in_trial("upgrade")]
+_CURL_HTTP_ERROR = 22
 
 
 def _as_keys(outcome: Outcome, *, only_images: bool = False) -> dict[str, object]:
@@ -58,12 +59,21 @@ def _holdings(client: ImageClient) -> dict[str, Any]:
     return holdings
 
 
+def _restore(daemon: Daemon, image_id: str) -> bool:
+    """Ask from a new process. Otherwise timing would decide whether what it replaces joins an earlier removal."""
+    url = f"http://engine/undo/restore?type=image&replace=1&name={image_id}"
+    command = ["curl", "--silent", "--fail", "-XPOST", "--unix-socket", daemon.host.removeprefix("unix://"), url]
+    status = subprocess.run(command, capture_output=True, check=False).returncode
+    assert status in (0, _CURL_HTTP_ERROR)
+    return status == 0
+
+
 def _observe(client: ImageClient) -> dict[str, Any]:
     """Return the holdings at the start, and after each removed image has been restored, the newest first."""
     removed = [row for removal in client.daemon.json("/undo") for row in removal["Objects"] if row["Type"] == "image"]
     observed = {"start": _holdings(client)}
     for image_id in dict.fromkeys(row["ID"] for row in removed):
-        if client.daemon.request("POST", f"/undo/restore?type=image&replace=1&name={image_id}")[0] == 200:
+        if _restore(client.daemon, image_id):
             observed[f"undo of {image_id}"] = _holdings(client)
     return observed
 
