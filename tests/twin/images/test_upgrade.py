@@ -10,12 +10,14 @@ import contextlib
 import copy
 import itertools
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX
 from tests.e2e.upgrades.releases import FORMER
 from tests.sampling import SEED, only_in_trial, sample_size
 from tests.support.engine import ROOT, Daemon, Engine
@@ -106,7 +108,10 @@ def test_a_random_data_root_keeps_what_its_names_have(seed: int, undo_on_any_dis
         history = RandomHistory(seed, lambda: {name: client.images(name) for name in client.ids()}, has_undo=False)
         for command in itertools.chain(history, history.last_removal()):
             command.apply(client)
+        # Until then, the removal of this process's next container would make the history's removals the newest again.
+        closed_at = time.time_ns() + CLIENT_PAUSE_NS_MAX
         with _restored_afterwards(engine, client):
+            engine.wait_for(lambda: time.time_ns() > closed_at)
             before = _observe(client)
         engine.source = ROOT
         engine.start()
