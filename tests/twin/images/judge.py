@@ -192,6 +192,9 @@ class Judge:
             conditions.append(SHARED_ID)
         if self._is_unlisted(document, getattr(command, "platform", DEFAULT)):
             conditions.append(UNLISTED)
+        if isinstance(command, Remove) and command.by == "digest":
+            image_id = self._ishmaels[command.name].id
+            conditions += ["other digests"] if self._has_digests_of_other_targets(image_id, command.name) else []
         images = self._dockers[command.name].images
         if isinstance(command, Run | Commit) and not command.platform and HOST not in images and len(images) > 1:
             conditions.append(ONLY_FOREIGN)
