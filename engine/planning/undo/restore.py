@@ -311,17 +311,19 @@ def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Com
                 is_gone = views.images.is_gone(target.image_id)  # After `rmi --platform`, it may be another image.
                 targets.setdefault(name, replace(target, image_id=image_id) if is_gone else target)
             elif current is None:
-                targets.setdefault(name, _remainder(target, image_id, image.documents, ways))
+                targets.setdefault(name, _remainder(target, views.images, image_id, image.documents, ways))
         if not exists and not (image.tags or image.digests):
             yield from keep_target(views.images, image_id, image.target)
     yield from change_names(views.images, targets, at)
 
 
-def _remainder(target: Target, image_id: ImageID, former: Documents, ways: set[Digest]) -> Target:
-    """Return what is left of a target that is gone: the image's manifest in that index, or else the image alone."""
+def _remainder(target: Target, present: Images, image_id: ImageID, former: Documents, ways: set[Digest]) -> Target:
+    """Replace a target that is gone: with the image's manifest in that index, or else with the only one that it has."""
     entries = (entry for index in former.indexes if index.descriptor.digest == target.digest for entry in index.entries)
-    left = (Target(digest=e.digest, image_id=image_id, platform=e.platform) for e in entries if e.digest in ways)
-    return next(left, image_alone(image_id))
+    if entry := next((entry for entry in entries if entry.digest in ways), None):
+        return Target(digest=entry.digest, image_id=image_id, platform=entry.platform)
+    manifests = [digest for digest in ways if present.manifest(digest)]
+    return Target(digest=manifests[0], image_id=image_id) if len(manifests) == 1 else image_alone(image_id)
 
 
 def _ways_to(image_id: ImageID, *recorded: Documents) -> set[Digest]:

@@ -223,6 +223,15 @@ def test_a_tag_whose_index_is_gone_gets_the_manifest_that_it_had_there(views: Vi
     assert (resolved.index, resolved.manifest) == (None, documents.manifests[0])
 
 
+def test_a_tag_whose_manifest_is_gone_gets_the_only_one_that_its_image_has(views: Views) -> None:
+    documents = replace(index_of("id-shop"), indexes=())
+    record = kept(image(names={tag("shop"): "sha256:manifest"}, documents=documents), deleted=False)
+    other = replace(documents.manifests[0], descriptor=blob("other"))
+    put(views, image(names={}, documents=Documents(manifests=(other,))))
+    views.images.rehearse(restore.commands_for([record], views, TERMS.by, 300))
+    assert views.images.resolve("shop").manifest == other
+
+
 def test_a_name_means_a_removed_platform_again_that_fits_no_better_than_another(views: Views) -> None:
     platform = Platform(os="linux", architecture="s390x")
     other, shop = index_of("id-other", "other").manifests[0], index_of("id-shop").manifests[0]
