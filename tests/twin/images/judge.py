@@ -188,6 +188,11 @@ class Judge:
             return []
         document = self._dockers[command.name].document
         conditions = [document]
+        images = self._dockers[command.name].images
+        uses_default = isinstance(command, Run | Commit) and not command.platform
+        is_removal_by_id = isinstance(command, Remove) and command.by == "id"
+        if (uses_default or is_removal_by_id) and HOST not in images and len(images) > 1:
+            conditions.append(ONLY_FOREIGN)
         if self._has_shared_id(command):
             conditions.append(SHARED_ID)
         if self._is_unlisted(document, getattr(command, "platform", DEFAULT)):
@@ -195,9 +200,6 @@ class Judge:
         if isinstance(command, Remove) and command.by == "digest":
             image_id = self._ishmaels[command.name].id
             conditions += ["other digests"] if self._has_digests_of_other_targets(image_id, command.name) else []
-        images = self._dockers[command.name].images
-        if isinstance(command, Run | Commit) and not command.platform and HOST not in images and len(images) > 1:
-            conditions.append(ONLY_FOREIGN)
         return conditions
 
     def _has_shared_id(self, command: _WithName) -> bool:
