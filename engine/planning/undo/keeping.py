@@ -17,7 +17,7 @@ from engine.aggregates.kept import KeepObject, ObjectKind, RemovedImage, Removed
 from engine.aggregates.network.network import NetworkCreateRequested, NetworkState
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.container.track_record import Requester
-from engine.aggregates.values.ids import KeptID, short
+from engine.aggregates.values.ids import Digest, KeptID, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
@@ -200,7 +200,7 @@ def _was_in_registry(image: RemovedImage) -> bool:
     """Whether a registry has had the image, all its indexes, and the targets of its tags."""
     digests = {source.partition("@")[2] for source in image.sources}
     digests |= {target.digest for target in image.digests.values()}  # A push may have compressed the layers.
-    needed = {target.digest for target in image.tags.values() if target.digest != target.image_id}
+    needed = {target.digest for target in image.tags.values() if target.digest != Digest(target.image_id)}
     needed |= {index.descriptor.digest for index in image.documents.indexes}
     return bool(image.sources) and needed <= digests
 
