@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX
+from engine.planning.actors import CLIENT_PAUSE_NS_MAX
 from tests.e2e.upgrades.releases import FORMER
 from tests.sampling import SEED, only_in_trial, sample_size
 from tests.support.engine import ROOT, Daemon, Engine
