@@ -171,6 +171,8 @@ class RollbackOperations:
         history, role = self._find(name)
         if role:
             raise Rejected(Reason.INVALID, f"container {name} belongs to the project {history.name}: use that name")
+        # A service that has just been removed must leave the current deployment before its container is erased.
+        await self._history.observe(history.scope, cause)
         async with self._history.locks.hold(history.scope):
             history, _ = self._find(name)
             dropped = history.deployments[: -1 if targets.has_containers(history, views) else None]

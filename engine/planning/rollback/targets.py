@@ -45,7 +45,8 @@ def drops(history: HistoryState, views: Views, config: DaemonConfig, now_ns: int
     """Return the commands that drop old deployments.
 
     All are dropped if the project is gone and has expired. Otherwise those beyond the limit are dropped: failed ones
-    first, then the oldest.
+    first, then the oldest. The one that the current deployment has taken back does not go first, because the messages
+    about that rollback describe it, and may advise `docker rollback --to` with its number.
     """
     if history.rollback is not None or not history.deployments:
         return []
@@ -55,7 +56,8 @@ def drops(history: HistoryState, views: Views, config: DaemonConfig, now_ns: int
     else:
         numbers = {deployment.number for deployment in protected(history)}
         others = [deployment for deployment in history.deployments if deployment.number not in numbers]
-        others.sort(key=lambda deployment: deployment.verdict is not Verdict.FAILED)
+        taken_back = history.current.number - 1 if history.current.is_return else 0
+        others.sort(key=lambda deployment: deployment.verdict is not Verdict.FAILED or deployment.number == taken_back)
         dropped = others[: max(0, len(others) - config.deployments_kept)]
         reason = f"only {config.deployments_kept} are kept besides the target"
     return [DropDeployment(scope=history.scope, number=deployment.number, reason=reason) for deployment in dropped]

@@ -110,6 +110,35 @@ def test_adding_and_removing_a_service_are_deployments(tell: Any) -> None:
     tell(story)
 
 
+def test_forgetting_just_after_the_removal_of_a_service_leaves_a_target_without_it(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(workers=1))
+        await trio.sleep(60)
+        with shop.command():
+            await shop.world.ask("DELETE", "/containers/shop-worker-1?force=1", status=204)
+        with shop.command():
+            await shop.world.ask("DELETE", "/deployments/shop", status=200)
+        await trio.sleep(70)
+        await shop.up(ComposeFile(2, "damage"))
+        await roll_back(shop, "with-data=1")
+        assert running(shop) == (1, ORDERS)
+
+    tell(story)
+
+
+def test_an_update_that_was_just_rolled_back_stays_in_a_full_history(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        for version in (2, 3, 4):
+            await shop.up(ComposeFile(version))
+            await trio.sleep(70)
+        await shop.up(ComposeFile(5, "failed migration"))
+        await roll_back(shop, "with-data=1")
+        await trio.sleep(70)
+        assert (await shop.verdicts())[5] == "failed"
+
+    tell(story, deployments_kept=1)
+
+
 def test_replaced_data_stays_for_seven_days_whatever_the_limit(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))

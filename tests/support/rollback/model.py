@@ -171,5 +171,6 @@ class Project:
 
     def _drop_surplus(self) -> None:
         others = [each for each in self.deployments if each not in self._protected()]
-        for dropped in sorted(others, key=lambda each: each.verdict != "failed")[:-OTHERS_KEPT]:
+        taken_back = [last.number - 1 for last in self.deployments[-1:] if last.places[-1] != last.number]
+        for dropped in sorted(others, key=lambda e: e.verdict != "failed" or e.number in taken_back)[:-OTHERS_KEPT]:
             self.deployments.remove(dropped)
