@@ -105,6 +105,7 @@ def test_a_backlog_becomes_one_summary_with_the_open_errors(with_phone: Any, sta
         await trio.sleep(31)
         (summary,) = phone.texts
         assert summary.startswith("[pequod] 3 messages could not be sent in time. Errors that are still open: disk.")
+        assert summary.index("This error has ended: resolver") < summary.index("Error: resolver is bad")
         assert list(phone.conditions()) == []
 
     with_phone(story)

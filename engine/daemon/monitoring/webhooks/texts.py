@@ -31,7 +31,7 @@ from engine.projections.events.messages import FeedMessage
 logger = logging.getLogger("ishmael.webhooks")
 LASTING_NS = 60 * SECOND_NS
 SUMMARY_TEXTS_MAX = 8
-SUMMARY_LINE_LENGTH_MAX = 200
+SUMMARY_LINE_LENGTH_MAX = 450
 _OF_UPDATES = ("rollback", "upgrade")
 """The conditions that the text of an update has told already."""
 
@@ -88,14 +88,13 @@ class TextDelivery:
                 backlog_until = feed.cursor
 
     def _summary(self, newest: Sequence[Text], count: int) -> Text:
-        """Name the open errors first, so that a receiver's limit cuts the rest."""
+        """Name the open errors first, so that a receiver's limit cuts only the oldest texts."""
         errors = [each for each in self._open_conditions() if each.severity is Severity.ERROR]
         names = ", ".join(each.key for each in errors) or "none"
         lines = [f"{count} messages could not be sent in time. Errors that are still open: {names}."]
         lines += (f"Error: {each.cause}"[:SUMMARY_LINE_LENGTH_MAX] for each in errors[:SUMMARY_TEXTS_MAX])
-        lines.append(f"The last {len(newest)} messages began:")
-        lines += (" ".join(text.lines)[:SUMMARY_LINE_LENGTH_MAX] for text in newest)
-        lines.append("`docker why` has the details.")
+        lines.append(f"`docker why` has the details. The last {len(newest)} messages, newest first:")
+        lines += (" ".join(text.lines)[:SUMMARY_LINE_LENGTH_MAX] for text in reversed(newest))
         return Text(tuple(lines), is_urgent=bool(errors) or any(text.is_urgent for text in newest))
 
     def _open_conditions(self) -> Sequence[Condition]:
