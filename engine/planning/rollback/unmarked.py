@@ -15,8 +15,11 @@ from engine.planning.rollback.parts import parts_of
 from engine.planning.snapshot import has_own_files, marked_sources, source_of, sources_of
 from engine.projections.views import Views
 
-WAYS_OUT = f"exclude it with -PATH in the label {SNAPSHOT_LABEL}, or use `rollback` for all services"
-"""What to do about marked data that a rollback would refuse to restore."""
+WAYS_OUT = (
+    "use `rollback` instead of `rollback-with-data` for all services, or, if other data stays marked, "
+    f"exclude it with -PATH in the label {SNAPSHOT_LABEL}"
+)
+"""What to do about marked data that a rollback would refuse to restore. It also refuses if no data is marked."""
 
 
 class UnmarkedMount(NamedTuple):

@@ -184,7 +184,7 @@ def test_a_project_with_marked_data_on_a_share_is_warned_and_not_updated(deploy:
         dry_run = run_ishmaeld("dry-run", *site.engine.arguments).stdout
         warning = site.engine.wait_for(lambda: site.condition("no_rollback"))
         for text in (site.warnings, warning, site.upgrade(1), dry_run):
-            assert f"{share} is on" in text and "exclude it with -PATH" in text
+            assert f"{share} is on" in text and "if other data stays marked, exclude it with -PATH" in text
         site.check_first_version()
 
         site.compose("up", "-d")
