@@ -290,8 +290,9 @@ def _own_sentence(event: Event) -> str:
         case deployment.UpgradeNoted():
             return f"docker upgrade noted its tags ({len(event.tags)}) and images ({len(event.images)})"
         case deployment.UpgradeEnded(findings=findings) if findings.is_dry_run:
-            services = ", ".join(dict.fromkeys(image.service for image in findings.new_images)) or "no service"
-            result = f"failed: {event.failure}" if event.failure else f"found a new image for {services}"
+            services = ", ".join(dict.fromkeys(image.service for image in findings.new_images))
+            found = f"found a new image for {services}" if services else "found no image to deploy"
+            result = f"failed: {event.failure}" if event.failure else found
             return f"docker upgrade --dry-run {result}"
         case deployment.UpgradeEnded(findings=findings) if findings.skipped:
             return f"docker upgrade did nothing, because {findings.skipped}"
