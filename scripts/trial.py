@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
 import math
 import os
 import re
@@ -22,19 +21,18 @@ import shlex
 import subprocess
 import sys
 import time
-import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from scripts.pythons import PYTHONS
 from scripts.reference.trial_results import (
     OUTPUT,
     Result,
     Verdict,
     checked_out_commit,
+    read_trials,
     record,
     recorded_results,
     summary,
@@ -136,23 +134,13 @@ Results = dict[str, dict[str, Result]]
 """By trial and part."""
 
 
-def _for_each_python(name: str, part: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield a part as it is, or if its name has `{python}`, once for each version."""
-    if "{python}" not in name:
-        yield name, part
-        return
-    for python in PYTHONS:
-        yield name.format(python=python.replace(".", "-")), json.loads(json.dumps(part).replace("{python}", python))
-
-
 def trials() -> dict[str, Trial]:
     """Return the trials by name. The needs of a part include those of its trial."""
-    tables = tomllib.loads((ROOT / "tests/trials.toml").read_text())
+    tables = read_trials(ROOT)
     for table in tables.values():
         table["parts"] = {
             name: Part(**part | {"needs": (*table.get("needs", ()), *part.get("needs", ()))})
-            for template in table["parts"].items()
-            for name, part in _for_each_python(*template)
+            for name, part in table["parts"].items()
         }
     return {name: Trial(**table) for name, table in tables.items()}
 

@@ -15,6 +15,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from scripts.pythons import PYTHONS
+
 RESULTS = "tests/trial_results.json"
 PAGE = "docs/reliability.md"
 OUTPUT = "tests/output/trials"
@@ -131,13 +133,25 @@ def _weight(result: Result) -> tuple[int, ...]:
     return len(result.failed_seeds), result.passed, result.attempted, bool(result.obstacle)
 
 
+def read_trials(root: Path) -> dict[str, Any]:
+    """Return the tables of tests/trials.toml. A part with `{python}` in its name is repeated for each version."""
+    tables = tomllib.loads((root / "tests/trials.toml").read_text())
+    for table in tables.values():
+        table["parts"] = {
+            name.replace("{python}", python.replace(".", "-")): json.loads(json.dumps(part).replace("{python}", python))
+            for name, part in table["parts"].items()
+            for python in (PYTHONS if "{python}" in name else PYTHONS[:1])
+        }
+    return tables
+
+
 def page(root: Path) -> str:
     """Return the text of docs/reliability.md with the current table."""
     commit, trials = _read(root)
     lines = [f"These are the results for the commit {commit}." if commit else "No result has been recorded yet."]
     lines += ["", "| Trial | What ran | Result |", "|---|---|---|"]
     left_out = []
-    for name, trial in tomllib.loads((root / "tests/trials.toml").read_text()).items():
+    for name, trial in read_trials(root).items():
         results = trials.get(name, {})
         ran = {part: result for part, result in results.items() if result.passed or result.failed_seeds}
         if ran:
