@@ -150,7 +150,8 @@ def test_a_label_without_marked_data_is_a_condition(tell: Any) -> None:
 def test_a_container_above_the_folder_is_paused_for_the_restore(tell: Any, crashes_at: str) -> None:
     async def ask(shop: Shop) -> None:
         with suppress(EngineGoneError):
-            assert "other is paused during the restore" in (await roll_back(shop, "with-data=1"))["Warnings"][0]
+            warnings = (await roll_back(shop, "with-data=1"))["Warnings"]
+            assert any("other is paused during the restore" in warning for warning in warnings)
 
     async def story(shop: Shop) -> None:
         await start_other(shop, "/srv:/stacks")
