@@ -91,7 +91,7 @@ def as_it_ends(history: HistoryState, views: Views, now: Now, *, is_target: bool
         member.container_id: stop for member in current.members if (stop := stops.of(states.get(member.container_id)))
     }
     for_update = [own[each.container_id] for each in current.members if each.container_id in own and has_made_way(each)]
-    for_update += filter(stops.is_for_an_update, own.values())
+    for_update += [stop for stop in own.values() if stop not in for_update and stops.is_for_an_update(stop)]
     if is_target and not replaced:
         for_update += sorted(own.values(), key=lambda stop: stop.by.position)[-1:]
 

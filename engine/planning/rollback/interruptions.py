@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
@@ -32,22 +33,28 @@ class Step(NamedTuple):
 
 
 class Stops:
-    """The stops of a project's containers, with the other requests of the commands that have made them.
-
-    Attributes:
-        states: The project's containers, including the removed ones that undo keeps.
-    """
+    """The stops of a project's containers, with the other requests of the commands that have made them."""
 
     def __init__(self, history: HistoryState, views: Views, now: Now) -> None:
-        self.states = with_removed(history.scope, views)
+        self._scope = history.scope
+        self._views = views
         self._now = now
         self._deployed = {key for deployment in history.deployments for key in deployment.container_ids}
-        self._changes = []
+
+    @cached_property
+    def states(self) -> list[ContainerState]:
+        """The project's containers, including the removed ones that undo keeps. A CI machine has a thousand."""
+        return with_removed(self._scope, self._views)
+
+    @cached_property
+    def _changes(self) -> list[Step]:
+        changes = []
         for state in self.states:
             if by := state.track_record.created_by:
-                self._changes.append(Step(state, by, now.moment_of(state.created_at)))
+                changes.append(Step(state, by, self._now.moment_of(state.created_at)))
             if by := state.track_record.disconnected_by:
-                self._changes.append(Step(state, by, now.moment_of(state.finished_at)))
+                changes.append(Step(state, by, self._now.moment_of(state.finished_at)))
+        return changes
 
     def of(self, state: ContainerState | None) -> Step | None:
         """Return the request that has ended a container's last run, if one has."""
