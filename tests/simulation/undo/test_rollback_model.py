@@ -265,11 +265,13 @@ class SimulatedHistories(Histories):
         self.host.skip_time(TIMEOUT_S)
         self.engine_agrees_with_the_model()
         assert self.host.errors() == ({"slow_job"} if label else set())
+        migration = self.ids(service="migrate")  # A rollback can replace it as soon as it has ended.
         self.host.end("shop-migrate-1", code)
         self.note_states()
+        self.model.down |= migration
         if code:
             self.model.deployments[-1].verdict = "failed"
-            self.model.failing_migrations |= self.ids(service="migrate")
+            self.model.failing_migrations |= migration
             self.host.leave_alone(None)
             if label:
                 self.model.respond(label, self.removed_volume)
