@@ -282,7 +282,7 @@ class Downloads:
                     offset += len(chunk)
                     yield chunk
         while offset < size:
-            interruption = DriverError("pull", "unexpected EOF", retriable=True)
+            interruption = None
             try:
                 source = self._registry.blob(
                     download.reference, download.descriptor.digest, download.credentials, offset, download.route
@@ -294,7 +294,8 @@ class Downloads:
             except DriverError as error:
                 interruption = error
             if offset < size:
-                await self._wait_to_retry(download, interruption)
+                message = f"unexpected EOF: the registry sent {offset} bytes, but the manifest gives the size {size}"
+                await self._wait_to_retry(download, interruption or DriverError("pull", message, retriable=True))
                 download.enter(Phase.DOWNLOADING)
 
     async def _wait_to_retry(self, download: Download, error: DriverError) -> None:

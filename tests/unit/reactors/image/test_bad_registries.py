@@ -185,7 +185,7 @@ def gone(request: Any, body: bytes) -> None:
     ("handle", "message"),
     [
         (wrong_digest, f"filesystem layer verification failed for digest {LAYER['digest']}"),
-        (short, "unexpected EOF"),
+        (short, f"bytes, but the manifest gives the size {LAYER['size']}"),
         (endless, f"more than the expected {LAYER['size']} bytes"),
         (breaks_then_500, "received unexpected HTTP status: 500 Internal Server Error"),
         (in_circles, "stopped after 10 redirects"),
