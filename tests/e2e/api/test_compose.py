@@ -227,10 +227,10 @@ def test_compose_events_shows_only_the_projects_events(engine: Engine, project: 
             line = json.loads(events.stdout.readline())
             assert line["id"] != stranger
             seen.append((line["service"], line["action"]))
-        while seen[-1][1] != "restart":
+        project("restart", "-t", "0", "web")  # It may have begun in the middle of that restart.
+        while not {"die", "stop", "start"} <= {action for _, action in seen}:
             line = json.loads(events.stdout.readline())
             seen.append((line["service"], line["action"]))
-    assert {"die", "stop", "start"} <= {action for _, action in seen}
     assert {service for service, _ in seen} == {"web"}
 
 

@@ -135,7 +135,8 @@ def test_operations_that_only_need_the_log_work_on_a_full_disk(small: tuple[Engi
 def test_a_prune_frees_space_after_other_requests_have_used_up_the_log(small: tuple[Engine, Disk]) -> None:
     engine, disk = small
     engine.cli("run", "-d", "--init", "--name", "app", "busybox", "sleep", "1000")
-    engine.cli("run", "--rm", "-v", "big:/big", "busybox", "sh", "-c", "head -c 20000000 /dev/zero > /big/file")
+    # With --rm, the removal could free space after the disk has been filled.
+    engine.cli("run", "-v", "big:/big", "busybox", "sh", "-c", "head -c 20000000 /dev/zero > /big/file")
     disk.fill()
     assert "no space left on device" in engine.cli("rename", "app", "web", check=False).stderr
     engine.cli("stop", "app")
