@@ -241,6 +241,7 @@ class SimulatedHistories(Histories):
         self.host.up_until(self.file, until)
         self.model.containers, self.last_down = self.ids(), None
         self.started |= self.ids(other_than="created")
+        self.note_labels()
         self.model.deploy(fails=False)
         self.note_states()
         self.write()

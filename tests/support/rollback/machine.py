@@ -138,7 +138,7 @@ class Histories(RuleBasedStateMachine):
         self.host.up(self.file, recreate=recreate, start=start)
         model.containers, model.volume, self.last_down = self.ids(), model.volume or Volume(), None
         model.sidecars |= self.ids(service="sidecar", other_than="created")
-        model.labelled |= {row["Id"] for row in self.host.containers() if "ishmael.on-failed-update" in row["Labels"]}
+        self.note_labels()
         started = self.ids(other_than="created")
         if (start and model.containers - current) or model.containers < current - self.pruned:
             model.deploy(fails=self.file.fails)
@@ -148,6 +148,10 @@ class Histories(RuleBasedStateMachine):
             model.volume.data = DAMAGED
         self.started |= started
         self.note_states()
+
+    def note_labels(self) -> None:
+        rows = self.host.containers()
+        self.model.labelled |= {row["Id"] for row in rows if "ishmael.on-failed-update" in row["Labels"]}
 
     def note_states(self) -> None:
         """Tell the model which containers run. No command leaves one that it has stopped, so the others have ended."""
