@@ -195,6 +195,20 @@ def test_the_restart_is_no_outage_and_no_update(old: Engine) -> None:
     assert "engine_daemon" in engine.in_namespace("curl", "-sS", "--noproxy", "*", "127.0.0.1:9323/metrics").stdout
 
 
+def test_an_update_that_fails_after_the_upgrade_of_the_engine_is_rolled_back(old: Engine) -> None:
+    engine = old
+    label = "--label=ishmael.on-failed-update=rollback"
+    run(engine, "app", *service("app"), label, *SLEEP)
+    first = engine.json("/containers/app/json")["Id"]
+    engine.cli("rm", "-f", "app")
+    run(engine, "app", *service("app"), label, "busybox", "sh", "-c", "until [ -e /fail ]; do sleep 0.1; done; exit 1")
+    upgrade(engine)
+    assert [each["Verdict"] for each in engine.json("/deployments/shop")] == ["untried", "untried"]
+    engine.touch_to_exit("app", "/fail")
+    engine.wait_for(lambda: "deployment.rolled_back" in engine.replay("log", "--json", "shop").stdout, timeout_s=60)
+    assert engine.json("/containers/app/json")["Id"] == first and "app" in pids(engine)
+
+
 def test_plugins_come_back_and_a_swarm_replaces_its_tasks(old: Engine) -> None:
     engine = old
     engine.add_uplink()
