@@ -23,10 +23,15 @@ def doctor(engine: Engine, *options: str) -> tuple[int, list[dict[str, Any]]]:
 
 
 def found(engine: Engine) -> set[tuple[str, str]]:
-    """Return (kind, deviation) of the current differences."""
-    status, outcomes = doctor(engine)
-    assert status == (1 if outcomes or engine.process is None else 0)
-    return {(outcome["difference"]["kind"], outcome["difference"]["deviation"]) for outcome in outcomes}
+    """Return (kind, deviation) of each current difference, and (kind, cause) of each condition."""
+    status, entries = doctor(engine)
+    differences = [entry["difference"] for entry in entries if "difference" in entry]
+    conditions = [entry["condition"] for entry in entries if "condition" in entry]
+    has_error = engine.process is None or any(condition["Severity"] == "error" for condition in conditions)
+    assert status == (1 if differences or has_error else 0)
+    return {(difference["kind"], difference["deviation"]) for difference in differences} | {
+        (condition["Kind"], condition["Cause"]) for condition in conditions
+    }
 
 
 def mended(engine: Engine) -> list[str]:
