@@ -19,7 +19,8 @@ from engine.aggregates.deployment import AUTOMATIC_ACTOR, HistoryState
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.volume.folders import Data, Volume, overlap, parse_data
-from engine.eventlog.store import StateStore, follow_log
+from engine.eventlog.pump import log_grows
+from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.gocompat.units import human_size
@@ -72,7 +73,6 @@ class RollbackReadiness:
         self._snapshots = snapshots
         self._disk = disk
         self._answers: dict[str, _Answer] = {}
-        self._changed = trio.Event()
 
     def conditions(self) -> Iterator[Condition]:
         disk = self._disk.disk
@@ -93,18 +93,16 @@ class RollbackReadiness:
                 yield Condition(kind="no_rollback", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Rehearse for all projects, then follow the log from `after`."""
+        """Rehearse for all projects, and again after each change, until cancelled."""
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "rehearsals of rollbacks", self._rehearse_forever)
             task_status.started()
-            topics = (CONTAINER.name, DEPLOYMENT.name, KEPT.name, SNAPSHOT.name)
-            await follow_log(self._store, "rehearsals", after, *topics, handle=lambda _: self._changed.set())
 
     async def _rehearse_forever(self) -> None:
         views = self._store.views
         while True:
             await trio.sleep(DELAY_S)
-            self._changed = trio.Event()
+            position = self._store.pump.position
             labelled = (each for each in views.deployments if each.current.on_failure is not OnFailedUpdate.NONE)
             scopes = [history.scope for history in labelled if views.containers.of_scope(history.scope)]
             self._answers = {scope: self._answers.get(scope, _Answer()) for scope in scopes}
@@ -119,7 +117,7 @@ class RollbackReadiness:
                 present = views.containers.of_scope(scope)
                 if history and not history.rollback and history.current.consists_of(s.container_id for s in present):
                     self._answers[scope] = await self._answer(history, users)
-            await self._changed.wait()
+            await log_grows(self._store.pump, position, CONTAINER.name, DEPLOYMENT.name, KEPT.name, SNAPSHOT.name)
 
     async def _answer(self, history: HistoryState, users: Sequence[tuple[ContainerState, Data]]) -> _Answer:
         views = self._store.views
