@@ -6,7 +6,6 @@ Old versions lack some routes. Each route handles the other differences itself, 
 from __future__ import annotations
 
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat import regexp
 from engine.version import (
     API_VERSION_MAX,
     API_VERSION_MIN,
@@ -15,8 +14,6 @@ from engine.version import (
     format_api_version,
     parse_api_version,
 )
-
-_PREFIX = regexp.compile(r"(?s)/v(?P<version>[0-9.]+)(?P<path>/.*)")
 
 COMMON_HEADERS = {
     "Server": f"Docker/{DOCKER_VERSION} (linux)",
@@ -39,8 +36,9 @@ _ADDED_IN = {
 
 def split(path: str) -> tuple[str, str]:
     """Split `/v1.53/info` into ("1.53", "/info"). The version is "" if the path has none."""
-    match = _PREFIX.fullmatch(path)
-    return (match["version"], match["path"]) if match else ("", path)
+    version, slash, rest = path.removeprefix("/v").partition("/")
+    has_version = path.startswith("/v") and version and slash and not version.strip("0123456789.")
+    return (version, f"/{rest}") if has_version else ("", path)
 
 
 def parse(text: str) -> ApiVersion:

@@ -17,7 +17,7 @@ from tests.support.engine import UnixConnection
 from tests.support.servers.counting_engine import CountingEngine
 
 pytestmark = pytest.mark.root
-FUNCTION_CALLS_MAX = 14_500
+FUNCTION_CALLS_MAX = 14_000
 SYSTEM_CALLS_MAX = 370
 WAITING_CALLS = ("futex", "epoll_wait", "epoll_pwait", "recvfrom", "clock_gettime", "restart_syscall")
 """Their number depends on how the threads are scheduled."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 
+
+@functools.cache
 def boot_id() -> str:
     """Return the id of this boot. What an earlier boot did not sync may be lost."""
     with open("/proc/sys/kernel/random/boot_id") as file:

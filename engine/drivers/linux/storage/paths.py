@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import secrets
 from collections.abc import Callable, Iterable
@@ -212,6 +213,7 @@ def _mount_and_device(directory: str) -> tuple[int, int]:
         return _mount_and_device(os.path.dirname(os.path.abspath(directory)))
 
 
+@functools.lru_cache(maxsize=1024)  # Each start asks several times for each layer of its image.
 def hex_of(digest: str) -> str:
     """Return the hexadecimal part of a digest. It is checked, because it becomes a file name."""
     if not SHA256_DIGEST.fullmatch(digest):

@@ -338,7 +338,7 @@ def _install(layout: DataRootLayout, directory: str, meta: LayerMeta) -> None:
 
 def _needs_unpacking(layer: str, meta: LayerMeta) -> bool:
     """Return whether a layer has no files, or only those that an earlier boot has not synced."""
-    return meta.is_packed or (not exists(f"{layer}/{_DURABLE}") and meta.boot != boot_id())
+    return meta.is_packed or (meta.boot != boot_id() and not exists(f"{layer}/{_DURABLE}"))
 
 
 def _has_usable_files(layer: str) -> bool:
