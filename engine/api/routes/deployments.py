@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import msgspec
 from quart import Blueprint, Response
 
-from engine.aggregates.deployment import Deployment, Findings
+from engine.aggregates.deployment import Deployment
 from engine.aggregates.snapshot import SnapshotState
+from engine.aggregates.values.upgrade import Findings
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import json_response

@@ -9,11 +9,12 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import Deployment, Findings, NoteUpgrade, ReportUpgrade, Verdict
+from engine.aggregates.deployment import Deployment, NoteUpgrade, ReportUpgrade, Verdict
 from engine.aggregates.values.container.compose import service_of
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SKIP, SNAPSHOT_LABEL
+from engine.aggregates.values.upgrade import Findings
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore

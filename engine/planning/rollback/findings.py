@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
-from engine.aggregates.deployment import Findings, Hindrance, LeftOut
+from engine.aggregates.values.upgrade import Findings, Hindrance, LeftOut
 from engine.lib.clock import SECOND_NS
 from engine.lib.printable import abridged
 from engine.planning.rollback.reports import NAMES_MAX

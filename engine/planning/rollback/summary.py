@@ -11,19 +11,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import (
-    Activity,
-    Deployment,
-    Findings,
-    Hindrance,
-    HistoryState,
-    Report,
-    Response,
-    UpgradeEnded,
-    Verdict,
-)
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, Response, UpgradeEnded, Verdict
 from engine.aggregates.values.container.compose import SERVICE_LABEL
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.upgrade import Findings, Hindrance, Report
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
 from engine.lib.printable import abridged, printable

@@ -9,9 +9,9 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.deployment import Sighting
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.upgrade import Sighting
 from engine.projections.images import Images
 
 TIME_NS_MAX = 1 << 62

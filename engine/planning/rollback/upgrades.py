@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Findings, Hindrance, HistoryState, LeftOut, Verdict, Version
+from engine.aggregates.deployment import Activity, HistoryState, Verdict, Version
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, NETWORK_LABEL, PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.labels import OnFailedUpdate, excluded_paths, marked_paths, on_failed_update
+from engine.aggregates.values.upgrade import Findings, Hindrance, LeftOut
 from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped

@@ -7,9 +7,10 @@ from typing import Annotated
 
 import msgspec
 
-from engine.aggregates.deployment import Hindrance, HistoryState, LeftOut, Member, NewImage
+from engine.aggregates.deployment import HistoryState, Member
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.upgrade import Hindrance, LeftOut, NewImage
 from engine.lib.errors import Rejected
 from engine.planning.rollback.tags import TIME_NS_MAX, Answer, Problem, digests_of, pinned
 from engine.projections.images import Images

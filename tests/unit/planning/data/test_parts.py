@@ -9,8 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import DEPLOYMENT
-from engine.aggregates.deployment import Findings, HistoryState, HistoryStatus, Member, ReportUpgrade, Version
+from engine.aggregates.deployment import HistoryState, HistoryStatus, Member, ReportUpgrade, Version
 from engine.aggregates.values.container.track_record import TrackRecord
+from engine.aggregates.values.upgrade import Findings
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.eventlog.codec import EventCodec
 from engine.planning.rollback.held_versions import held_back

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from engine.aggregates.deployment import HistoryState, Sighting
+from engine.aggregates.deployment import HistoryState
+from engine.aggregates.values.upgrade import Sighting
 from engine.cli.plugins import compose_model
 from engine.planning.rollback.tags import Problem, answer_of, sightings_after
 from engine.planning.rollback.wanted import UpgradeRequest, WantedImages, WantedService
