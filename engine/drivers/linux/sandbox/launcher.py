@@ -206,6 +206,8 @@ class Worker(Generic[T]):
     async def _wait(self) -> Exit:
         if self._exit is None:
             packet = b""
+            # The server sends and closes at once. A `recv` that runs meanwhile can miss the packet and report the end.
+            await trio.lowlevel.wait_readable(self._channel)
             with contextlib.suppress(ConnectionError):
                 packet = await self._channel.recv(PACKET_BYTES_MAX)
             lost = Exit(status=1, cpu_s=0.0, peak_bytes=0, limit="", error="the fork server has exited")
