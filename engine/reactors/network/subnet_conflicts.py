@@ -19,8 +19,8 @@ async def subnet_conflicts(driver: NetworkReader, networks: Iterable[NetworkStat
             kind="subnet",
             subject=spec.name,
             cause=f"network {spec.name} is cut off, because the host routes its subnet to {rivals[spec.network_id]}",
-            remedy=f"Give the network another subnet, or run `ip link delete {rivals[spec.network_id]}` if that "
-            "interface is left over.",
+            remedy="Give the network another subnet. If the interface is an unused bridge that another container "
+            "engine has left behind, you can delete that instead.",
         )
         for spec in specs
         if spec.network_id in rivals

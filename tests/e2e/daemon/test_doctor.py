@@ -272,7 +272,9 @@ def test_a_leftover_bridge_and_a_second_daemon_are_conditions(engine: Engine) ->
     engine.in_namespace("sh", "-ec", "ip link add old up type bridge; ip address add 10.77.0.1/24 dev old")
     engine.cli("network", "create", "--subnet=10.77.0.0/24", "shop")
     warning = "network shop is cut off, because the host routes its subnet to old"
-    assert warning in engine.cli("run", "--rm", "--network=shop", "busybox", "true").stderr
+    warnings = engine.cli("run", "--rm", "--network=shop", "busybox", "true").stderr
+    assert warning in warnings
+    assert "ip link delete" not in warnings, "the interface may be the host's uplink"
     # It binds the same path in a mount namespace of its own, so that the test still reaches the engine.
     listen = "import socket, sys; s = socket.create_server(sys.argv[1], family=socket.AF_UNIX); sys.stdin.read()"
     script = f'mount -t tmpfs none {engine.root}; exec "$0" -c "$1" {engine.socket}'
