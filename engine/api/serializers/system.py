@@ -217,7 +217,8 @@ def driver_status(facts: InfoFacts) -> list[tuple[str, str]] | None:
     """
     kind = [] if facts.config.classic_store else [("driver-type", "io.containerd.snapshotter.v1")]
     count, size = facts.kept
-    kept = [("Kept for undo", f"{count} {'object' if count == 1 else 'objects'}, {human_size(size)}")] if count else []
+    objects = f"{count} {'object' if count == 1 else 'objects'}, {human_size(size)}"
+    kept = [("Kept for undo", f"{objects} (to free it, run `docker undo --forget --all`)")] if count else []
     if facts.config.storage_driver != "overlay2":
         return [*kind, *kept] or None
     userxattr = str(facts.host.in_user_namespace).lower()

@@ -91,6 +91,7 @@ def test_a_removed_container_is_restored_unchanged(engine: Engine) -> None:
     assert engine.json("/drift") == []
     assert "`docker undo data` restores what root" in " ".join(engine.replay("why", "data").stdout.split())
     assert engine.json("/system/df")["UndoUsage"]["TotalCount"] == 4
+    assert "docker undo --forget --all" in dict(engine.json("/info")["DriverStatus"])["Kept for undo"]
 
     assert engine.post("/undo/restore")["Errors"] == []
 
