@@ -188,6 +188,8 @@ class Build:
         self.pins: dict[Digest, Pin] = {}
         self.solved: dict[Digest, SolvedStep] = {}
         self.images: list[ImageID] = []
+        self.image_snapshots: set[str] = set()
+        """The snapshots that have become layers of these images."""
         self.frontend = ""
         self.options: Mapping[str, str] = {}
         """The options of the frontend that the client has called."""
@@ -257,7 +259,10 @@ class Build:
     def finished(self, at: int) -> ReportBuildFinished:
         """Return the report of its success at a time, in ns."""
         sources = tuple(dict.fromkeys(image_id for image_id, _ in self.bases.resolved.values()))
-        return ReportBuildFinished(build_id=self.build_id, at=at, images=tuple(self.images), sources=sources)
+        snapshots = tuple(sorted(self.image_snapshots))
+        return ReportBuildFinished(
+            build_id=self.build_id, at=at, images=tuple(self.images), sources=sources, snapshots=snapshots
+        )
 
     def temporary_snapshot(self, snapshot: str) -> str:
         """Register a snapshot that is discarded after the build."""

@@ -40,7 +40,16 @@ class KeptStep(msgspec.Struct, frozen=True, kw_only=True):
 
 REFRESHES_MAX = 10_000
 """The times of so many refreshed steps are remembered. The results that they outdate are discarded long before."""
-_Dumped = tuple[list[KeptStep], dict[str, dict[str, bool]], dict[str, frozenset[str]], list[tuple[str, int]]]
+
+
+class _BuiltImage(msgspec.Struct, frozen=True):
+    """The results that the last build of an image has used, in all stages, and the snapshots in its layers."""
+
+    results: frozenset[str] = frozenset()
+    snapshots: frozenset[str] = frozenset()
+
+
+_Dumped = tuple[list[KeptStep], dict[str, dict[str, bool]], dict[str, _BuiltImage], list[tuple[str, int]]]
 
 
 class Steps:
@@ -57,7 +66,7 @@ class Steps:
         self._by_part: dict[str, str] = {}
         self._of_build: dict[str, dict[str, bool]] = {}
         """The results of each build in progress, and whether it has made them because of `--no-cache`."""
-        self._of_image: dict[str, frozenset[str]] = {}
+        self._of_image: dict[str, _BuiltImage] = {}
         self._refreshed_at: dict[str, int] = {}
         """By `Step.refresh_key`, least recently used first."""
 
@@ -71,7 +80,9 @@ class Steps:
             case BuildFinished():
                 results = self._of_build.pop(recorded.key, {})
                 self._confirm(results, event.at)
-                self._of_image |= dict.fromkeys(event.images, frozenset(results))
+                self._of_image |= dict.fromkeys(
+                    event.images, _BuiltImage(frozenset(results), frozenset(event.snapshots))
+                )
             case BuildFailed() | BuildCancelled():
                 self._of_build.pop(recorded.key, None)
             case ImageRemoved():
@@ -180,11 +191,11 @@ class Steps:
 
     def of_image(self, image_id: str) -> frozenset[str]:
         """Return the results that the last build of an image has used."""
-        return self._of_image.get(image_id, frozenset())
+        return self._of_image.get(image_id, _BuiltImage()).results
 
-    def is_in_an_image(self, result_id: str) -> bool:
-        """Whether a result belongs to an image that is here."""
-        return any(result_id in results for results in self._of_image.values())
+    def snapshots_in_images(self) -> set[str]:
+        """Return the snapshots that are layers of the images that are here. Other stages of their builds are not."""
+        return {snapshot for image in self._of_image.values() for snapshot in image.snapshots}
 
     def all(self) -> tuple[KeptStep, ...]:
         """Return all results, oldest first."""

@@ -160,6 +160,7 @@ class ReportBuildFinished(BuildCommand, frozen=True, kw_only=True):
 
     images: tuple[ImageID, ...] = ()
     sources: tuple[ImageID, ...] = ()
+    snapshots: tuple[str, ...] = ()
 
 
 class ReportBuildFailed(BuildCommand, frozen=True, kw_only=True):
@@ -230,12 +231,13 @@ class BuildEgressCounted(Event, frozen=True, kw_only=True):
 
 
 class BuildFinished(Event, frozen=True, kw_only=True):
-    """The build has succeeded. It has made `images`, and read the images in `sources`."""
+    """The build has succeeded. It has made `images`, whose new layers are `snapshots`, and read those in `sources`."""
 
     NAME: ClassVar[str] = "build.finished"
     at: int
     images: tuple[ImageID, ...] = ()
     sources: tuple[ImageID, ...] = ()
+    snapshots: tuple[str, ...] = ()
 
 
 class BuildFailed(Event, frozen=True, kw_only=True):
@@ -360,7 +362,8 @@ def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
         case ReportStepEgress():
             return (BuildEgressCounted(at=command.at, part=command.part, attempts=command.attempts),)
         case ReportBuildFinished():
-            return (BuildFinished(at=command.at, images=command.images, sources=command.sources),)
+            images, sources = command.images, command.sources
+            return (BuildFinished(at=command.at, images=images, sources=sources, snapshots=command.snapshots),)
         case ReportBuildFailed(cancelled=True):
             return (BuildCancelled(at=command.at, why=command.error),)
         case ReportBuildFailed():

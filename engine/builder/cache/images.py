@@ -32,7 +32,7 @@ class CachedImages:
         """Return the records, oldest first. A layer counts for the first that has it, unless a user's image does.
 
         Args:
-            shared_snapshots: The trees of the steps from which existing images were built. Their bases are shared too.
+            shared_snapshots: The trees of the steps whose layers are in existing images. Their bases are shared too.
         """
         views = self._store.views
         cached = {state.image_id: state for state in images_of_build_cache(views)}

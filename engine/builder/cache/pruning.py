@@ -67,8 +67,9 @@ class BuildCache:
         entries = [entry for entry in steps.all() if entry.step.parts]
         contexts = self._source_cache.used_at.keys()
         await self._measure({snapshot for entry in entries for snapshot in entry.step.parts} | contexts)
+        in_images = steps.snapshots_in_images()
         records = [
-            self._step_record(entry, in_use, shared=steps.is_in_an_image(entry.step.result_id)) for entry in entries
+            self._step_record(entry, in_use, shared=not in_images.isdisjoint(entry.step.parts)) for entry in entries
         ]
         shared = (entry.step for entry, record in zip(entries, records, strict=True) if record.shared)
         records += self._images.records({snapshot for step in shared for tree in step.outputs for snapshot in tree})

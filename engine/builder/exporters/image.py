@@ -225,6 +225,7 @@ class ImagePacker:
                 layers.append(await self._content.unpack(layer.blob, layer.diff_id, parent, build.hold))
             else:
                 layers.append(await self._store_layer(build, snapshot, layer, parent))
+        build.image_snapshots.update(snapshot for snapshot in packed.product.tree if not is_layer(snapshot))
         now = self._store.clock.now_ns()
         add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build")
         return replace(add, build=build.reference)

@@ -115,7 +115,7 @@ def test_a_prune_of_the_cache_removes_the_bases_that_only_builds_have_fetched(
     sizes = {record["Description"]: record["Size"] for record in engine.json("/v1.44/system/df")["BuildCache"]}
     assert sizes[f"pulled from {registry.address}/tools:latest"] > 2000, "unpacked and as a blob"
     engine.post("/build/prune")
-    assert is_stored(engine, tools), "an existing image was built from it"
+    assert (is_stored(engine, tools), is_stored(engine, runtime)) == (False, True), "the second is in an image"
     engine.cli("run", "--rm", "--detach", "--name", "user", runtime.image_id, "sleep", "1000")
     engine.post("/build/prune?all=1")
     assert (is_stored(engine, tools), is_stored(engine, runtime)) == (False, True), "a container uses the second"

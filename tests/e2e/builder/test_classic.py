@@ -281,6 +281,16 @@ def test_a_program_for_another_platform_gets_a_hint_about_emulators(engine: Engi
     assert "exec format error: a program for another platform" in build(engine, tmp_path, check=False).stderr
 
 
+def test_a_prune_frees_the_stages_that_are_in_no_image(engine: Engine, tmp_path: Path) -> None:
+    stage = "FROM busybox AS tools\nRUN head -c 300000 /dev/zero > /compiler && echo built > /app\n"
+    write(tmp_path, {"Dockerfile": f"{stage}FROM busybox\nCOPY --from=tools /app /app"})
+    build(engine, tmp_path, "-t", "small")
+    assert engine.post("/build/prune")["SpaceReclaimed"] >= 300_000
+    assert not any("/compiler" in row["Description"] for row in engine.json("/v1.47/system/df")["BuildCache"])
+    build(engine, tmp_path, "-t", "again")
+    assert [engine.out("run", "--rm", image, "cat", "/app") for image in ("small", "again")] == ["built", "built"]
+
+
 def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
     """Results used by images are kept unless `--all` is given; images are not affected."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN head -c 100000 /dev/zero > /kept", "f": ""})
