@@ -290,11 +290,24 @@ class Sources:
             image = remote
             digest = remote.resolved.top.descriptor.digest
         else:
+            if not (must_ask or build.settings.is_classic):
+                reference = self._pinned_to_local_index(reference, platform)
             current = await self._last_base(reference, build, platform, progress, must_ask)
             image, digest = current or await self._from_registry(reference, build, platform, progress, must_ask)
         build.bases.resolved[name, platform, must_ask] = image.image_id, digest
         await build.hold.add(blobs=(Digest(image.image_id),))  # from now on, it is not deleted to free space
         return image, digest
+
+    def _pinned_to_local_index(self, reference: Reference, platform: Platform) -> Reference:
+        """Add the digest of a local name's index, if that lists the platform.
+
+        The tag may have moved in the registry, and the platforms of one build must not get different releases.
+        """
+        local = None if reference.digest else self._store.views.images.named(str(reference))
+        if local is None or local.index is None:
+            return reference
+        listed = {entry.platform.normalized for entry in local.index.entries if entry.platform}
+        return replace(reference, digest=local.target.digest) if platform.normalized in listed else reference
 
     async def _last_base(
         self, reference: Reference, build: Build, platform: Platform, progress: VertexProgress, must_ask: bool

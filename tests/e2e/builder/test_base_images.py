@@ -127,6 +127,31 @@ def test_a_prune_of_the_cache_removes_the_bases_that_only_builds_have_fetched(
     engine.cli("run", "--rm", "app", "cat", "/made")
 
 
+def publish_platforms(registry: TestRegistry, name: str, release: bytes) -> None:
+    images = {}
+    for architecture in ("amd64", "arm64"):
+        image = image_of(layer_of({"release": release}))
+        image.config = json.dumps(json.loads(image.config) | {"architecture": architecture}).encode()
+        images[f"linux/{architecture}"] = image.build()
+    registry.push_index(name, "latest", images)
+
+
+def test_all_platforms_of_a_build_get_the_release_of_the_local_base(
+    engine: Engine, tmp_path: Path, registry: TestRegistry
+) -> None:
+    publish_platforms(registry, "moving", b"pulled")
+    engine.cli("pull", "--platform=linux/amd64", f"{registry.address}/moving")
+    publish_platforms(registry, "moving", b"newer")
+    folder = write(tmp_path / "context", {"Dockerfile": f"FROM {registry.address}/moving"})
+
+    def releases(name: str, *options: str) -> list[str]:
+        build(engine, folder, "--platform=linux/amd64,linux/arm64", "-o", str(tmp_path / name), *options)
+        return [path.read_text() for path in (tmp_path / name).glob("*/release")]
+
+    assert releases("first") == releases("second") == ["pulled", "pulled"]
+    assert releases("with-pull", "--pull") == ["newer", "newer"]
+
+
 @pytest.mark.parametrize("way", ["remote base", "pinned base", "local base", "retagged base", "copy", "commit"])
 def test_an_image_inherits_the_blobs_that_came_with_the_name_of_its_base(
     engine: Engine, tmp_path: Path, registry: TestRegistry, way: str
