@@ -321,10 +321,14 @@ class Images(_Part[ImageState]):
     def _by_id(self, image: ImageState) -> Resolved:
         """Return the target of all names of an image, or else their common manifest, or else the image alone.
 
-        Anybody can write an index that lists an image, so a single name among several must not decide.
+        Anybody can write an index that lists an image, so a single name among several must not decide. Within one
+        repository, tags take precedence over digests, which remain from each earlier pull and push.
         """
         image_id = image.image_id
-        targets = dict.fromkeys(self._names[name] for name in self.names_of(image_id).all)
+        names = self.names_of(image_id)
+        tagged_repositories = {tag.rpartition(":")[0] for tag in names.tags}
+        digests = (name for name in names.digests if name.partition("@")[0] not in tagged_repositories)
+        targets = dict.fromkeys(self._names[name] for name in (*names.tags, *digests))
         ways = list(filter(None, map(self.default_of, targets or [self.kept_target(image_id)])))
         if len({way.target.digest for way in ways}) == 1 and ways[0].image.image_id == image_id:
             return ways[0]

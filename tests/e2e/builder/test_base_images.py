@@ -152,6 +152,22 @@ def test_all_platforms_of_a_build_get_the_release_of_the_local_base(
     assert releases("with-pull", "--pull") == ["newer", "newer"]
 
 
+def test_an_id_keeps_all_platforms_after_its_tag_was_pushed_with_another_index(
+    engine: Engine, tmp_path: Path, registry: TestRegistry
+) -> None:
+    publish_platforms(registry, "both", b"base")
+    folder = write(tmp_path / "context", {"Dockerfile": f"FROM {registry.address}/both\nLABEL a=b"})
+    name = f"{registry.address}/twice"
+    for _ in range(2):  # The provenance differs, and with it the index.
+        build(engine, folder, "--platform=linux/amd64,linux/arm64", "--provenance=true", "-t", name, "--push")
+    assert len(engine.json(f"/images/{name}/json")["RepoDigests"]) == 2
+    engine.cli("tag", engine.out("images", "--quiet", name), f"{name}:copy")
+    engine.cli("push", f"{name}:copy")
+    accept = {"Accept": "application/vnd.oci.image.index.v1+json"}
+    copy, original = (registry.read(f"/v2/twice/manifests/{tag}", **accept) for tag in ("copy", "latest"))
+    assert copy == original
+
+
 @pytest.mark.parametrize("way", ["remote base", "pinned base", "local base", "retagged base", "copy", "commit"])
 def test_an_image_inherits_the_blobs_that_came_with_the_name_of_its_base(
     engine: Engine, tmp_path: Path, registry: TestRegistry, way: str
