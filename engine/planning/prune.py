@@ -16,7 +16,7 @@ def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool)
     """Return whether a prune considers an image, before it looks at filters and at the image's users."""
     if state.status is not ImageStatus.READY or images.is_other_platform(state.image_id):  # That goes with its name.
         return False
-    return not only_dangling or images.is_dangling(state.image_id)
+    return not only_dangling or (images.is_dangling(state.image_id) and not images.is_only_base(state))
 
 
 def children_first(images: Images) -> list[ImageState]:

@@ -404,6 +404,10 @@ class Images(_Part[ImageState]):
         """Return whether no tag leads to an image, and it is not just a platform of a repository digest."""
         return not (self.names_leading_to(image_id).tags or self.is_other_platform(image_id))
 
+    def is_only_base(self, image: ImageState) -> bool:
+        """Return whether a build has fetched an image, and it has no name. It then belongs to the build cache."""
+        return bool(image.bases) and not self.names_leading_to(image.image_id).all
+
     def indexes_of(self, image_id: str) -> list[StoredIndex]:
         """Return the indexes that list an image."""
         digests = self._indexes.parents_of((image_id, *self._manifests.parents_of((image_id,))))

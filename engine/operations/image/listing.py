@@ -56,8 +56,9 @@ def _is_listed(state: ImageState, images: Images, include_all: bool, *, wants_da
     """Return whether an image without a name is listed."""
     if images.is_other_platform(state.image_id):
         return False
-    is_kept_for_builds = bool(state.bases) or state.origin == FAILED_STEP
-    return include_all or (state.image_id not in images.parents and (wants_dangling or not is_kept_for_builds))
+    if state.image_id in images.parents or images.is_only_base(state):
+        return include_all
+    return include_all or wants_dangling or state.origin != FAILED_STEP
 
 
 def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:

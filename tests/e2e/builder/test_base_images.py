@@ -127,6 +127,16 @@ def test_a_prune_of_the_cache_removes_the_bases_that_only_builds_have_fetched(
     engine.cli("run", "--rm", "app", "cat", "/made")
 
 
+def test_a_prune_of_dangling_images_leaves_the_bases_of_builds_alone(
+    engine: Engine, tmp_path: Path, registry: TestRegistry
+) -> None:
+    tools, _ = publish(registry, "tools"), publish(registry, "runtime")
+    build(engine, write(tmp_path / "context", {"Dockerfile": STAGES.format(registry.address)}), "-t", "app")
+    assert tools.image_id not in engine.out("images", "--quiet", "--no-trunc", "--filter=dangling=true")
+    engine.cli("image", "prune", "--force")
+    assert is_stored(engine, tools)
+
+
 def publish_platforms(registry: TestRegistry, name: str, release: bytes) -> None:
     images = {}
     for architecture in ("amd64", "arm64"):
