@@ -374,7 +374,7 @@ class UndoOperations:
                 return image_id
             failures.append(f"{source} is a different image")
         message = f"the layers of {record.removed} were not kept, and its pull failed: {'; '.join(failures)}"
-        raise Rejected(Reason.CONFLICT, message)
+        raise Rejected(Reason.CONFLICT, f"{message}; to restore other objects without it, run `docker undo NAME`")
 
     async def _pull_other_manifests(
         self, record: KeptState, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]

@@ -44,7 +44,9 @@ def test_an_image_comes_back_from_a_private_registry(tmp_path: Path) -> None:
             engine.cli("run", "-d", "--name", "web", "--network", "none", "--stop-timeout=0", image, "sleep", "1000")
         engine.cli("rmi", name)
         engine.cli("logout", registry.address)
-        assert "its pull failed" in engine.cli("undo", name, check=False).stderr
+        error = engine.cli("undo", name, check=False).stderr
+        assert "its pull failed" in error
+        assert "run `docker undo NAME`" in error
         engine.cli(*login, data=PASSWORD)
         engine.cli("undo", name)
         engine.cli("rmi", name)
