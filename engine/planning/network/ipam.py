@@ -17,7 +17,7 @@ from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.network import endpoint_options
 from engine.aggregates.values.network.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS
-from engine.aggregates.values.network.drivers import BRIDGE, NULL_IPAM, Available
+from engine.aggregates.values.network.drivers import BRIDGE, MACVLAN, NULL_IPAM, Available
 from engine.aggregates.values.network.subnet import (
     AddressPool,
     Pool,
@@ -84,11 +84,15 @@ def check_drivers(body: CreateNetworkBody, available: Available) -> None:
 
 
 def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
-    """Raise Rejected if the parent interface already has a network of this driver."""
-    parent = (body.options or {}).get("parent", "")
+    """Raise Rejected if the parent interface has a network of this driver, with which it cannot be shared."""
+    options = body.options or {}
+    parent = options.get("parent", "")
+    is_vlan = "." in parent  # It may have been created by a network, and is then removed with that one.
     for network_id, settings in networks:
         is_same = body.driver == settings.driver and settings.options.get("parent") == parent
-        if parent and is_same and not settings.driver_record.is_plugin:
+        modes = (options.get("macvlan_mode"), settings.options.get("macvlan_mode"))
+        can_share = settings.driver == MACVLAN.name and "passthru" not in modes and not is_vlan
+        if parent and is_same and not can_share and not settings.driver_record.is_plugin:
             name = f"{settings.driver_record.parent}{network_id[:12]}"
             raise Rejected(Reason.SYSTEM, f"network {name} is already using parent interface {parent}")
 

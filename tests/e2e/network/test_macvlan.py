@@ -126,8 +126,11 @@ def test_invalid_parents_and_modes_are_refused(engine: Engine) -> None:
         assert links(engine) <= before, "what an earlier container had may have gone meanwhile"
         assert [network["Name"] for network in engine.json("/networks") if network["Driver"] == "macvlan"] == []
         on_the_wire(engine)
-        status, message = refusal(engine, "macvlan", parent="cable0")
+        status, message = refusal(engine, "macvlan", parent="cable0", macvlan_mode="passthru")
         assert (status, message.endswith("is already using parent interface cable0")) == (500, True)
+        engine.cli("network", "create", "--driver=macvlan", "--subnet=10.88.3.0/24", "--opt=parent=cable0", "second")
+        assert "10.88.3.2" in engine.out("run", "--rm", "--network=second", "busybox", "ip", "address")
+        engine.cli("network", "rm", "second")
         clear_wire(engine)
 
 

@@ -201,7 +201,7 @@ def test_a_name_or_subnet_in_use_is_refused(
 
 
 def test_a_network_is_not_restored_on_a_parent_interface_that_another_one_uses(views: Views) -> None:
-    removed, other = (network(name, driver="macvlan", options={"parent": "eth0"}) for name in "ab")
+    removed, other = (network(name, driver="ipvlan", options={"parent": "eth0"}) for name in "ab")
     expected = Reason.SYSTEM, "is already using parent interface eth0"
     check(lambda: restore.commands_for([kept(removed)], put(views, other), TERMS.by, 300), expected)
 
