@@ -137,9 +137,7 @@ async def test_published_ports_survive_the_engine_and_are_adopted(namespace: Non
         container = await world.container(spec, 2, published(8080))
         await world.serve_tcp(container.netns_fd, 80)
         # A second driver takes over after the first has closed its sockets, as in a restart of the engine.
-        for endpoint in list(world.networking.sandboxes._endpoints.values()):
-            for reservation in endpoint.reservations:
-                reservation.close()
+        world.networking.sandboxes.close_all()
         assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
         second = new_networking(NetworkingOptions(pool_size=1))
         async with running(second):
@@ -157,8 +155,7 @@ async def test_a_published_port_answers_at_every_step_of_its_adoption(
     spec = await world.network(18)
     container = await world.container(spec, 2, published(8080))
     await world.serve_tcp(container.netns_fd, 80)
-    for endpoint in world.networking.sandboxes._endpoints.values():
-        hostports.release(endpoint.reservations)
+    world.networking.sandboxes.close_all()
     errors: list[int] = []
     batch = transport.batch
 

@@ -54,6 +54,17 @@ def test_a_published_port_is_reachable_by_all_permitted_clients(engine: Engine) 
             engine.start()
 
 
+def test_the_host_can_redirect_another_port_to_a_published_one(engine: Engine) -> None:
+    serve(engine, "-p", "8117:80")
+    chain = "chain redirects { type nat hook prerouting priority dstnat; tcp dport 8118 redirect to 8117; }"
+    engine.in_namespace("nft", f"table ip administrator {{ {chain}; }}")
+    try:
+        with neighbour(engine) as outside:
+            answers(engine, outside, 8118)
+    finally:
+        engine.in_namespace("nft", "delete table ip administrator")
+
+
 def test_the_container_sees_the_clients_source_address(engine: Engine) -> None:
     """The address of another host is not changed."""
     serve(engine, "-p", "8111:80", command=SERVE.replace("httpd -f", "httpd -f -vv"))

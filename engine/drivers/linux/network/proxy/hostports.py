@@ -1,9 +1,8 @@
 """Binds sockets to published host ports, so that no other program can use them.
 
 Owns: one listening (TCP) or bound (UDP) socket for each published address, while the port is published. Does not know:
-how packets reach the container. If DNAT serves the port, the socket never receives a packet; a socket filter drops
-everything, also between binding and DNAT. If a relay serves it (userland_proxy.py), there is no filter, and the relay
-reads from the socket.
+how packets reach the container. A socket filter drops everything until a relay (userland_proxy.py) reads from the
+socket, which is after DNAT is set up. Otherwise a UDP client that keeps sending would stay with the relay.
 
 SO_REUSEADDR is set only for TCP, as in moby: with UDP, two listeners could share a port.
 """
@@ -25,6 +24,7 @@ from engine.lib.errors import DriverError
 from engine.lib.sockets.local_addresses import allow_absent_address, report_destinations
 
 _SO_ATTACH_FILTER = 26
+_SO_DETACH_FILTER = 27
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF_RET | BPF_K, 0 bytes kept
 
 
@@ -58,13 +58,12 @@ def reserve(port: PublishedPort, container_address: str, *, relayed: bool, adopt
             return Reservation(port, None)
         if error.errno == errno.EAFNOSUPPORT:
             return None
-        raise
+        raise _bind_failed(port, container_address, error) from error
     try:
         if adopted:
             allow_absent_address(bound)
-        if not relayed:
-            _drop_everything(bound)
-        elif port.protocol == "udp":
+        _drop_everything(bound)
+        if relayed and port.protocol == "udp":
             report_destinations(bound)
         bound.bind((port.host_ip, port.host_port))
         if port.protocol != "udp":
@@ -75,6 +74,12 @@ def reserve(port: PublishedPort, container_address: str, *, relayed: bool, adopt
             return None
         raise _bind_failed(port, container_address, error) from error
     return Reservation(port, bound)
+
+
+def let_in(sock: socket.socket) -> None:
+    """Let a reserved socket receive packets."""
+    with contextlib.suppress(OSError):  # The kernel may have refused the filter.
+        sock.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
 
 
 def release(reservations: Sequence[Reservation]) -> None:

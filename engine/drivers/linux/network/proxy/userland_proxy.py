@@ -2,8 +2,8 @@
 
 See docs/internals/design/network.md.
 
-Owns: copying TCP streams with half-close, and UDP datagrams with one upstream socket per client. Does not know:
-hostports.py, which binds the socket, and closes it after the relay was cancelled.
+Owns: copying TCP streams with half-close, and UDP datagrams with one upstream socket per client. The caller binds
+the socket (hostports.py), and closes it after the relay was cancelled.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import trio
 
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.linux.network.connections import ConnectionLimiter, Slot
+from engine.drivers.linux.network.proxy.hostports import let_in
 from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.sockets.accepting import SHORT_OF_DESCRIPTORS, accept_forever
@@ -58,6 +59,7 @@ class Relays:
         Open TCP connections then get some time to deliver what the container has sent before its exit. Those that
         arrived while the port was held have no such limit, because they may be for the next container.
         """
+        let_in(bound)
         listener = trio.socket.from_stdlib_socket(bound)
 
         async def connect() -> trio.socket.SocketType:

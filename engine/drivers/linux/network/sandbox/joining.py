@@ -84,15 +84,6 @@ def is_routed(join: Join, port: PublishedPort) -> bool:
     return is_bridged(join) and gateway_mode(join.network, version) == ROUTED
 
 
-def needs_relay(join: Join, port: PublishedPort) -> bool:
-    """Whether a port needs the userland proxy. DNAT still has priority for the packets that it can serve.
-
-    IPv6 host addresses do, because `::1` cannot be DNATed and a container may have no IPv6 address. So does an IPv4
-    host address of a container without IPv4.
-    """
-    return _version(port.host_ip) == 6 or not join.endpoint.ipv4_address
-
-
 def target_of(join: Join, port: PublishedPort) -> str:
     """Return the container's address to which a port leads, preferably of the family of the host's address."""
     version = _version(port.host_ip)

@@ -44,7 +44,6 @@ from engine.drivers.linux.network.sandbox.joining import (
     is_bridged,
     is_routed,
     link_settings_request,
-    needs_relay,
     publications_of,
     target_of,
     veth_name,
@@ -316,7 +315,7 @@ class LinuxSandboxes:
             if crosses_families and not self._kernel.options.relays:
                 continue  # DNAT cannot serve it, and a reservation would drop packets instead of refusing clients.
             try:
-                reservation = hostports.reserve(port, target, relayed=self._is_relayed(join, port), adopted=adopted)
+                reservation = hostports.reserve(port, target, relayed=self._is_relayed(join), adopted=adopted)
             except DriverError as error:
                 if adopted:
                     continue
@@ -333,7 +332,7 @@ class LinuxSandboxes:
         nursery = self._kernel.nursery
         assert nursery is not None, "the driver is running"
         for reservation in reservations:
-            if reservation.socket is not None and self._is_relayed(join, reservation.port):
+            if reservation.socket is not None and self._is_relayed(join):
                 target = (target_of(join, reservation.port), reservation.port.container_port)
                 scope = trio.CancelScope()
                 resources.relays.append(scope)
@@ -343,10 +342,9 @@ class LinuxSandboxes:
     def _publications(self, *joins: Join) -> list[Publication]:
         return [publication for join in joins for publication in publications_of(join, self._kernel.options.policy)]
 
-    def _is_relayed(self, join: Join, port: PublishedPort) -> bool:
-        options = self._kernel.options
-        has_dnat = options.firewall and self._kernel.uplink is None and not options.policy.host_filters
-        return options.relays and not join.network.internal and (not has_dnat or needs_relay(join, port))
+    def _is_relayed(self, join: Join) -> bool:
+        """Whether the userland proxy serves what DNAT has not, such as a connection that the host has redirected."""
+        return self._kernel.options.relays and not join.network.internal
 
     def _release(self, container_id: ContainerID, join: Join) -> None:
         resources = self._endpoints.pop((container_id, join.endpoint.endpoint_id), None)
