@@ -12,6 +12,8 @@ from engine.aggregates.values.protection import KEEP_LABEL
 from engine.lib.errors import Reason, Rejected
 
 PREFIX = "ishmael."
+SOURCE_LABEL = "org.opencontainers.image.source"
+VERSION_LABEL = "org.opencontainers.image.version"
 SNAPSHOT_LABEL = "ishmael.snapshot"
 ON_REPLACE = "on-replace"
 """On a volume: take a snapshot before each update."""

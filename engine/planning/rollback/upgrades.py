@@ -11,7 +11,14 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, HistoryState, Verdict, Version
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, NETWORK_LABEL, PROJECT_LABEL, SERVICE_LABEL
-from engine.aggregates.values.labels import OnFailedUpdate, excluded_paths, marked_paths, on_failed_update
+from engine.aggregates.values.labels import (
+    SOURCE_LABEL,
+    VERSION_LABEL,
+    OnFailedUpdate,
+    excluded_paths,
+    marked_paths,
+    on_failed_update,
+)
 from engine.aggregates.values.upgrade import Findings, Hindrance, LeftOut
 from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.printable import abridged
@@ -138,7 +145,7 @@ class Upgrade:
     def _hindrances(self, part: tuple[str, ...]) -> Iterator[LeftOut]:
         """Yield each reason for which a part cannot be updated."""
         left_out = partial(LeftOut, part=part)
-        repeated = self._repeated(part)
+        repeated = self._repeated(part) | self._with_held_release(part)
         for name in part:
             yield from self.images.hindrances(name, part)
             if self._request.retry:
@@ -158,6 +165,23 @@ class Upgrade:
             if all(map(self._would_get, versions)):
                 repeated.update(version.service for version in versions)
         return repeated & self._outdated
+
+    def _with_held_release(self, part: Collection[str]) -> set[str]:
+        """Return the services of a part that would get a release which is held back for any service of the project.
+
+        A worker often has the image of its server, and runs the same migration on a database that it reaches by name.
+        """
+        held = set(map(self._new_release, self._repeated(self._wanted))) - {""}
+        return {name for name in self._outdated.intersection(part) if self._new_release(name) in held}
+
+    def _new_release(self, name: str) -> str:
+        """Return the source and version of a service's new image, or else its id; "" if it gets no new image."""
+        image_id = self.images.id_of(self._wanted[name].image)
+        if name in self._deployed and self._deployed[name].image_id == image_id:
+            return ""
+        labels = image.labels if (image := self._views.images.get(image_id)) else {}
+        source, version = labels.get(SOURCE_LABEL), labels.get(VERSION_LABEL)
+        return f"{source} {version}" if source and version else image_id
 
     def _changed_network(self, state: ContainerState) -> str:
         """Return the name of a network of this container that Compose would create anew, or ""."""

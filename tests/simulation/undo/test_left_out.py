@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import Any
 
 import pytest
 import trio
+from msgspec import structs
 
+from engine.aggregates.values.labels import SOURCE_LABEL, VERSION_LABEL
+from tests.simulation.lives import CONFIG, image_of
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import COMPOSE, Shop, body_of
+from tests.support.images import digest
 from tests.support.rollback.machine import ComposeFile
 from tests.support.stories.rollbacks import DAY_S, ORDERS, running, tell
 from tests.support.stories.updates import CRASHING, LABEL, reports
@@ -77,5 +82,35 @@ def test_a_project_that_is_skipped_for_a_day_is_a_warning_unless_it_is_down(tell
         assert f"for over 24 hours, because {SONARR} was stopped" in (await warnings_after(60))[0]
         await shop.down()
         assert await shop.conditions("no_upgrade") == await warnings_after(2 * DAY_S) == []
+
+    tell(story)
+
+
+def message(shop: Shop) -> str:
+    history = shop.world.lives.engine.store.views.deployments.get("project/shop")
+    assert history is not None
+    return "\n".join(history.report.lines)
+
+
+@pytest.mark.parametrize(("worker_image", "is_held"), [("server:2", True), ("worker:2", True), ("worker:3", False)])
+def test_a_release_that_is_held_back_goes_to_no_other_part(tell: Any, worker_image: str, is_held: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.world.ask("GET", "/_ping")
+        for name in ("server:2", "worker:2", "worker:3"):
+            config = json.dumps(json.loads(CONFIG) | {"author": name}).encode()
+            shop.world.machine.blobs[digest(config)] = config
+            add, *names = image_of(config, f"docker.io/library/{name}", shop.world.clock.now_ns())
+            labels = {SOURCE_LABEL: "https://example.org/photos", VERSION_LABEL: name[-1]}
+            await shop.world.lives.engine.store.report("test", "", structs.replace(add, labels=labels), *names)
+        shop.others["shop-worker-1"] = body_of("worker")
+        await shop.up(GOOD)
+        await shop.skip_time(400)
+        shop.app_image = "server:2"
+        await shop.up(replace(CRASHING, version=3))
+        assert "It was rolled back" in (await reports(shop))[0]
+
+        services = {"app": {"Hash": "3", "Image": "server:2"}, "worker": {"Hash": "0", "Image": worker_image}}
+        advice = await shop.world.ask("POST", "/deployments/shop/check", {"Services": services}, status=200)
+        assert advice.json["Services"] == ([] if is_held else ["worker"])
 
     tell(story)
