@@ -167,7 +167,7 @@ class DeploymentHistory:
         return [mount for mount in mounts if not await self._snapshots.is_file(mount.data)]
 
     async def data_warnings(self, created: ContainerState) -> list[str]:
-        """Warn of the unmarked data of a new container, and if it has the label also of that of the dependencies."""
+        """Warn of the unmarked data of a new container, and if it has the label also of that of the other services."""
         service = service_of(created.config.labels)
         in_scope = self._store.views.containers.of_scope(created.scope)
         if not any(map(wants_data, (created, *in_scope))) or not self.is_tracked(created):

@@ -188,7 +188,8 @@ class RollbackWorkflow:
             return ""
         states = [self._store.container(member.container_id) for member in members]
         # A mount that has kept its newer data is a likely cause.
-        error = "; ".join((*problems.values(), *unrestored_mounts(states, rollback.restored_data, self._store.views)))
+        mounts = list(unrestored_mounts(states, rollback.restored_data, self._store.views))
+        error = "; ".join((*problems.values(), *mounts))
         if not goes_on:
             hint = "" if history.is_responding or rollback.detach else " (--detach does not wait for the containers)"
             raise Rejected(Reason.SYSTEM, error + hint)
@@ -196,7 +197,8 @@ class RollbackWorkflow:
         ordered = DependencyGraph(self._store.views.containers).in_start_order(replaced)
         for state in (state for state in ordered if state.container_id in problems):
             command = f"docker rollback --to {history.current.number} {state.name}"
-            return f"{error}. `{command}` returns only that container to its new version"
+            advice = f"`{command}` returns only that container to its new version"
+            return "; ".join((*problems.values(), advice, *mounts))  # A message may be cut after the advice.
         return error
 
     async def _problems(self, rollback: Rollback, members: Sequence[Member]) -> AsyncGenerator[tuple[str, str], None]:

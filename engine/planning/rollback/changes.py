@@ -130,10 +130,12 @@ def actions(
 
 
 def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerState], views: Views) -> Iterator[str]:
-    """Yield a warning for each change that a rollback to the `wanted` containers does not revert."""
+    """Yield a warning for each change that a rollback to the `wanted` containers does not revert.
+
+    A message shows only the first few, so those that can be many, and that a user may have chosen, come last.
+    """
     former = list(filter(None, (views.containers.get(member.container_id) for member in rollback.former)))
     yield from _switched_mounts(former, wanted)
-    yield from unrestored_mounts([*wanted, *former], rollback.restored_data, views)
     for name in sorted(changed_networks(rollback.wanted, views) - {each.settings.name for each in removals.networks}):
         yield f"network {name} keeps its newer settings, because it is external or other containers use it"
     for member, state in zip(rollback.wanted, wanted, strict=True):
@@ -149,6 +151,7 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
     for name in sorted(kept_before.intersection(state.name for state in wanted) - kept_after):
         yield f"{name} loses the label {KEEP_LABEL}, which protects its volumes"
     yield from _redeploy_warnings(former, wanted, views)
+    yield from unrestored_mounts([*wanted, *former], rollback.restored_data, views)
 
 
 def unchanged_with_data(rollback: Rollback, changed: Collection[str]) -> Iterator[str]:

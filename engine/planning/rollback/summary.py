@@ -5,7 +5,7 @@ It has one line each for what is down or left out, what runs, the update, the da
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, HistoryState, Response, UpgradeEnded, Verdict
 from engine.aggregates.values.container.compose import SERVICE_LABEL
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, VERSION_LABEL
 from engine.aggregates.values.upgrade import Findings, Hindrance, Report
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
@@ -23,11 +24,10 @@ from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import running_jobs
 from engine.planning.rollback.findings import left_out_sentences, not_updated
 from engine.planning.rollback.members import last_state
-from engine.planning.rollback.observations import Now, trouble_of
+from engine.planning.rollback.observations import Now, observe, trouble_of
 from engine.planning.rollback.targets import best, predecessors
 from engine.projections.views import Views
 
-VERSION_LABEL = "org.opencontainers.image.version"
 NEWS_NS_MAX = 86_400 * SECOND_NS
 """The outcome of an older update is not told, as when an engine is upgraded or gets its first webhook."""
 WARNINGS_MAX = 3
@@ -50,6 +50,7 @@ class _Outcome(NamedTuple):
         result: The end of the sentence that begins with "The update".
         response: Its automatic rollback, or None.
         advice: What a person must do, or "".
+        unjudged: The changed services that had no vote on a good verdict, such as `shop/web`.
     """
 
     key: str
@@ -59,6 +60,7 @@ class _Outcome(NamedTuple):
     response: Response | None = None
     advice: str = ""
     is_good: bool = False
+    unjudged: Collection[str] = ()
 
 
 def next_report(history: HistoryState, views: Views, now: Now, unmarked: Sequence[str] = ()) -> Report | None:
@@ -69,7 +71,7 @@ def next_report(history: HistoryState, views: Views, now: Now, unmarked: Sequenc
     told = history.report
     if history.rollback:
         return None
-    outcome = _outcome_of(history, views)
+    outcome = _outcome_of(history, views, now)
     age_ns = now.at - now.moment_of(history.attempted.current.began_at)
     if outcome and (outcome.key == told.outcome or age_ns > NEWS_NS_MAX):
         outcome = None
@@ -97,6 +99,8 @@ def next_report(history: HistoryState, views: Views, now: Now, unmarked: Sequenc
     if has_sightings:
         lines[:0] = _sightings(dry_run, told)
         advice += ["Check that the registry answers." if dry_run.failure else "Run `docker upgrade` when it suits you."]
+    if outcome and outcome.response and unmarked:
+        advice.append("Check the data that was not rolled back, which the new version may have changed.")
     if warnings := [*(history.warnings if outcome and outcome.response else ()), *(unmarked if outcome else ())]:
         more = f" (and {len(warnings) - WARNINGS_MAX} more)" if len(warnings) > WARNINGS_MAX else ""
         lines.append(f"Warnings: {'; '.join(warnings[:WARNINGS_MAX])}{more}.")
@@ -117,7 +121,7 @@ def _error_of(project: str, run: UpgradeEnded) -> str:
     return "" if run.failure in left_out else run.failure
 
 
-def _outcome_of(history: HistoryState, views: Views) -> _Outcome | None:
+def _outcome_of(history: HistoryState, views: Views, now: Now) -> _Outcome | None:
     attempted = history.attempted
     current = attempted.current
     for response in history.responses[-1:]:
@@ -131,13 +135,27 @@ def _outcome_of(history: HistoryState, views: Views) -> _Outcome | None:
         return None
     before = best(predecessors(attempted))
     if current.verdict is Verdict.GOOD and current.changed:
-        return _Outcome(f"{current.number} good", current, before, "is good", is_good=True)
+        return _good_outcome(history, before, views, now)
     reason = reports.reason_for_no_rollback(history, views)
     if not reason and current.verdict is Verdict.FAILED and (jobs := running_jobs(attempted, views)):
         reason = f"the rollback waits for the end of {abridged(jobs, reports.NAMES_MAX)}"
     result = f"has failed, because {current.failure}. It was not rolled back: {reason}"
     advice = f"Repair it, or deploy a version that works. {reports.way_back_advice(history, views)}"
     return _Outcome(f"{current.number} failed", current, before, result, advice=advice) if reason else None
+
+
+def _good_outcome(history: HistoryState, before: Deployment | None, views: Views, now: Now) -> _Outcome:
+    """Return the outcome of a good update.
+
+    The first trouble of a changed service without a vote makes a new one, because no condition reports it.
+    """
+    current = history.attempted.current
+    unjudged = set(current.changed).difference(each.member.service for each in observe(current, views, now))
+    states = (views.containers.get(member.container_id) for member in current.members if member.service in unjudged)
+    key = f"{current.number} good with trouble"
+    if history.report.outcome != key and not any(trouble_of(state, now) for state in states if state):
+        key = f"{current.number} good"
+    return _Outcome(key, current, before, "is good", is_good=True, unjudged=unjudged)
 
 
 def _lines(
@@ -157,7 +175,7 @@ def _lines(
         advice.append("Run `docker upgrade` by hand, and read its output.")
     lines.append(f"Running: {abridged(_running(history, views), reports.NAMES_MAX) or 'nothing'}.")
     if outcome:
-        lines.append(f"The update{_changes(outcome, views)} {outcome.result}.")
+        lines += _update_lines(outcome, views)
     if outcome and outcome.response:
         saved = (note for note in outcome.response.notes if note not in history.warnings)
         lines.append(f"Now {'. '.join((outcome.response.outcome, *saved))}.")
@@ -193,16 +211,28 @@ def _running(history: HistoryState, views: Views) -> list[str]:
     return sorted({f"{_service(state)} {_label(state) or _tag(state)}" for state in states})
 
 
-def _changes(outcome: _Outcome, views: Views) -> str:
-    """Return a clause such as " of web (1.2 to 1.3)"; "" if no change is known."""
+def _update_lines(outcome: _Outcome, views: Views) -> Iterator[str]:
+    """Yield the sentence about the verdict, and one about the changes for which it does not hold."""
+    changes = _changes(outcome, views)
+    judged = [change for service, change in changes.items() if service not in outcome.unjudged]
+    unjudged = [change for service, change in changes.items() if service in outcome.unjudged]
+    if judged or not unjudged:
+        subject = f" of {abridged(judged, reports.NAMES_MAX)}" if judged else ""
+        yield f"The update{subject} {outcome.result}."
+    if unjudged:
+        names = abridged(unjudged, reports.NAMES_MAX)
+        yield f"Updated but not judged, for lack of the label {ON_FAILED_UPDATE_LABEL}: {names}."
+
+
+def _changes(outcome: _Outcome, views: Views) -> dict[str, str]:
+    """Return a clause such as "web (1.2 to 1.3)" for each service whose change is known, sorted by name."""
     found = {}
     for member in outcome.update.members if outcome.update and outcome.before else ():
         earlier = outcome.before.member_like(member) if outcome.before else None
         old = earlier and last_state(earlier.container_id, views)
         if member.is_changed and (new := last_state(member.container_id, views)):
-            found[_service(new)] = _difference(old, new) if old else "new"
-    changes = [f"{service} ({difference})" for service, difference in sorted(found.items())]
-    return f" of {abridged(changes, reports.NAMES_MAX)}" if changes else ""
+            found[member.service] = f"{_service(new)} ({_difference(old, new) if old else 'new'})"
+    return dict(sorted(found.items()))
 
 
 def _difference(old: ContainerState, new: ContainerState) -> str:

@@ -53,12 +53,13 @@ def wants_data(state: ContainerState) -> bool:
 
 
 def unmarked_mounts(containers: Sequence[ContainerState], views: Views) -> Iterator[UnmarkedMount]:
-    """Yield the mounts of the services with `rollback-with-data` and of their dependencies, once for each source."""
+    """Yield the mounts of a project in which a service has `rollback-with-data`, once for each source.
+
+    All services count: a rollback returns each to its old image, and a database need not be named in `depends_on`.
+    """
     if not any(map(wants_data, containers)):
         return
     members = [member_of(state, views) for state in containers]
-    labelled = (member.service for member in members if member.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA)
-    services = Services.of(members, views).with_dependencies(labelled)
     marked = [data for state in containers for data in marked_sources(state, views) if _can_be_marked(data, views)]
     settled = {
         source_of(point, views)
@@ -67,7 +68,7 @@ def unmarked_mounts(containers: Sequence[ContainerState], views: Views) -> Itera
         if point.destination in excluded_paths(state.config.labels or {})
     }
     for member, state in zip(members, containers, strict=True):
-        for point in state.mounts if member.service in services else ():
+        for point in state.mounts:
             data = source_of(point, views)
             if point.rw and data and data not in settled and not any(is_within(data, other) for other in marked):
                 settled.add(data)

@@ -92,6 +92,42 @@ def message(shop: Shop) -> str:
     return "\n".join(history.report.lines)
 
 
+def test_a_message_does_not_vouch_for_a_service_without_a_vote_and_tells_its_trouble_once(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        for version in (1, 2):
+            shop.others[SONARR] = body_of("sonarr", version=version)
+            await shop.up(GOOD)
+            await shop.skip_time(400)
+        await trio.sleep(30)
+        assert "not judged, for lack of the label ishmael.on-failed-update: sonarr (other settings)" in message(shop)
+        assert "is good" not in message(shop)
+
+        shop.end(SONARR, 1)
+        await trio.sleep(30)
+        told = message(shop)
+        assert f"Not working: {SONARR} has exited with code 1" in told
+        await shop.world.ask("POST", f"/containers/{SONARR}/start", status=204)
+        await trio.sleep(90)
+        assert message(shop) == told
+
+    tell(story)
+
+
+def test_unmarked_data_of_an_independent_service_is_named_before_and_after_a_rollback(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others[SONARR] = body_of("sonarr", binds=("library:/library",))
+        await shop.up(GOOD)
+        await shop.skip_time(400)
+        assert "/library of sonarr would not be rolled back" in (await shop.conditions("no_rollback"))[0]["Cause"]
+        await shop.up(replace(CRASHING, version=3))
+        await reports(shop)
+        await trio.sleep(30)
+        assert "the Compose file is not changed" in message(shop), "it comes before the warnings about mounts"
+        assert "To do: Check the data that was not rolled back" in message(shop)
+
+    tell(story)
+
+
 @pytest.mark.parametrize(("worker_image", "is_held"), [("server:2", True), ("worker:2", True), ("worker:3", False)])
 def test_a_release_that_is_held_back_goes_to_no_other_part(tell: Any, worker_image: str, is_held: bool) -> None:
     async def story(shop: Shop) -> None:
