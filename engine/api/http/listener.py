@@ -32,6 +32,8 @@ IDLE_LINGER_S = 0.1
 """An idle connection has no response that a reset could destroy."""
 LAST_CALL_S = 0.25
 """A client that has just connected, or was just answered, may be sending a request. Closing at once would lose it."""
+KEEPALIVE_S = 15
+"""As in Go. After nine such probes without an answer, the connection of a client that has vanished ends."""
 API_LIMITS = Limits()
 """Docker's clients keep idle connections for hours, and open one for each container that they follow."""
 READER_LIMITS = Limits(
@@ -149,6 +151,8 @@ async def _serve(
     slot.scope.relative_deadline = slot.quotas.limits.first_request_s
     try:
         with slot.scope:
+            if stream.socket.family != socket.AF_UNIX:
+                _probe_when_idle(stream)
             if tls is None or stream.socket.family == socket.AF_UNIX:
                 await serve_http(stream)
             else:
@@ -156,6 +160,14 @@ async def _serve(
                     await tls.serve(stream, serve_http)
     finally:
         slot.quotas.release(slot)
+
+
+def _probe_when_idle(stream: trio.SocketStream) -> None:
+    """Turn TCP's keepalive on. An upload that never ends would keep its container from starting."""
+    with suppress(OSError):  # The client has reset the connection already.
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
 
 
 async def _keep_connections(closing: trio.Event, task_status: trio.TaskStatus[trio.Nursery]) -> None:

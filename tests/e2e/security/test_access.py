@@ -292,3 +292,9 @@ def test_plain_tcp_is_for_loopback_and_not_for_web_pages() -> None:
             assert exchange(connected(engine, 2375), request.encode())[9:12] == b"%d" % status, headers
     finally:
         engine.close()
+
+
+def test_the_engine_probes_an_idle_tcp_client(engine: Engine, folder: Path) -> None:
+    with secure(engine, folder, "carol"):
+        engine.wait_for(lambda: "keepalive" in engine.in_namespace("ss", "-tno", "sport", "=", ":2376").stdout)
+
