@@ -17,14 +17,14 @@ from cryptography.x509.oid import NameOID
 
 
 class Authority:
-    """A certificate authority with its files in a folder. `crt` is its own certificate."""
+    """A certificate authority with its files in a folder. `crt` is its own certificate, signed by `parent`."""
 
-    def __init__(self, directory: Path, name: str = "authority") -> None:
+    def __init__(self, directory: Path, name: str = "authority", parent: Authority | None = None) -> None:
         self._directory = directory
         directory.mkdir(parents=True, exist_ok=True)
         self._key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        self._certificate = self._signed(self._name, self._key.public_key(), None, ca=True)
+        self._certificate = (parent or self)._signed(self._name, self._key.public_key(), None, ca=True)
         self.crt = directory / f"{name}.crt"
         self.crt.write_bytes(self._certificate.public_bytes(serialization.Encoding.PEM))
 

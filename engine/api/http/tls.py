@@ -30,6 +30,8 @@ HANDSHAKE_S = 10.0
 HANDSHAKES_MAX = 256
 """A further handshake ends the oldest of the host that has most, so that a silent attacker cannot keep clients out."""
 WARNING_INTERVAL_S = 1.0
+_NOT_HTTPS = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
+"""The answer of Go's server, which the CLI prints."""
 _DISCONNECTS = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
 
@@ -48,6 +50,7 @@ def server_context(config: DaemonConfig) -> ssl.SSLContext:
         raise ConfigError(f"invalid TLS configuration: could not load X509 key pair ({files}): {error}") from error
     if config.tlsverify:
         context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # As in Go, the authority need not be a root.
         try:
             context.load_verify_locations(config.tlscacert)
         except OSError as error:
@@ -121,6 +124,8 @@ class TlsTerminator:
                 if trio.current_time() >= self._quiet_until:
                     self._quiet_until = trio.current_time() + WARNING_INTERVAL_S
                     logger.warning("TLS handshake error from %s: %s", peer.address, error.__cause__)
+                if getattr(error.__cause__, "reason", "") == "HTTP_REQUEST":
+                    await stream.send_all(_NOT_HTTPS)
                 await half_close_and_drain(stream.socket)  # so that the client reads the alert
                 return False
             finally:

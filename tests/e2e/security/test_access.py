@@ -294,7 +294,23 @@ def test_plain_tcp_is_for_loopback_and_not_for_web_pages() -> None:
         engine.close()
 
 
+def test_a_client_without_tls_is_told_that_it_needs_it(engine: Engine) -> None:
+    done = engine.in_namespace(tool("docker"), "-H", "tcp://127.0.0.1:2376", "ps", check=False)
+    assert "Client sent an HTTP request to an HTTPS server" in done.stderr
+
+
 def test_the_engine_probes_an_idle_tcp_client(engine: Engine, folder: Path) -> None:
     with secure(engine, folder, "carol"):
         engine.wait_for(lambda: "keepalive" in engine.in_namespace("ss", "-tno", "sport", "=", ":2376").stdout)
 
+
+@pytest.mark.slow
+def test_an_intermediate_authority_admits_its_own_clients_and_no_others_of_its_root(tmp_path: Path) -> None:
+    root = Authority(tmp_path, "root")
+    root.issue("stranger")
+    intermediate = Authority(tmp_path, parent=root)
+    for name in ("server", "carol"):
+        intermediate.issue(name, "127.0.0.1")
+    with running_engine("-H", "tcp://0.0.0.0", *tls_flags(tmp_path, "server")) as engine:
+        assert remote(engine, tmp_path, "carol", "ps").returncode == 0
+        assert remote(engine, tmp_path, "stranger", "ps").returncode != 0
