@@ -13,10 +13,14 @@ Shape = Mapping[str, "Shape"]
 SCALAR: Shape = {}
 """A string, number, boolean or null, or an array of them. An object in its place is shown as empty."""
 ANY_KEY = "*"
+HIDDEN_COMMAND: Shape = {"": SCALAR}
+"""A command, of which only its presence is shown. Some clients, such as Glances, fail on a container without one."""
 
 
 def select(value: object, shape: Shape) -> object:
     """Return the part of a JSON value that a shape names."""
+    if shape is HIDDEN_COMMAND:
+        return ["(hidden)"] if value else None
     if isinstance(value, list):
         return [select(element, shape) for element in value]
     if not isinstance(value, dict):
@@ -66,7 +70,13 @@ CONTAINER = _object(
         RestartPolicy=_object("Name MaximumRetryCount"),
         LogConfig=_object("Type"),
     ),
-    Config=_object("Hostname Domainname Image Tty OpenStdin StopTimeout", Labels=_LABELS, ExposedPorts=_PORT_SET),
+    Config=_object(
+        "Hostname Domainname Image Tty OpenStdin StopTimeout",
+        Labels=_LABELS,
+        ExposedPorts=_PORT_SET,
+        Cmd=HIDDEN_COMMAND,
+        Entrypoint=HIDDEN_COMMAND,
+    ),
     NetworkSettings=_object(_ADDRESSES, Ports=_PORT_MAP, Networks=_ENDPOINTS),
     Mounts=_MOUNT,
     ImageManifestDescriptor=_DESCRIPTOR,

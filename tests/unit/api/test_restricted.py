@@ -125,3 +125,8 @@ def test_costly_requests_are_slowed_down(tmp_path: Path, head: str, body: str, c
         listener.bind(str(tmp_path / "s"))
         listener.listen()
         assert trio.run(scenario, listener, clock=trio.testing.MockClock(autojump_threshold=0)) > 0.5
+
+
+def test_a_container_is_shown_to_have_a_command_but_not_which() -> None:
+    document = {"Config": {"Cmd": ["serve", "--password=secret"], "Entrypoint": None}}
+    assert fields.select(document, fields.CONTAINER) == {"Config": {"Cmd": ["(hidden)"], "Entrypoint": None}}
