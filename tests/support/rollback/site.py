@@ -57,7 +57,8 @@ def immich() -> Services:
     """The server does not wait until its dependencies are healthy, and its library is too large for snapshots."""
     labels, volumes = LABEL | {"ishmael.snapshot": "-/library"}, ["./library:/library", "./www:/www:ro"]
     app = service(labels=labels, volumes=volumes, depends_on=["db", "redis"])
-    return {"app": app, "db": database(), "redis": service(), "learning": service(volumes=["/cache"])}
+    learning = service(labels={"ishmael.snapshot": "-/cache"}, volumes=["/cache"])
+    return {"app": app, "db": database(), "redis": service(), "learning": learning}
 
 
 def paperless() -> Services:
