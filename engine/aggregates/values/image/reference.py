@@ -5,8 +5,6 @@ Owns parsing, normalising and the familiar form. Source: distribution/reference 
 
 from __future__ import annotations
 
-import functools
-
 import msgspec
 
 from engine.lib.errors import Reason, Rejected
@@ -87,7 +85,6 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
         return self if self.tag or self.digest else msgspec.structs.replace(self, tag=DEFAULT_TAG)
 
 
-@functools.lru_cache(maxsize=256)
 def parse(text: str) -> Reference:
     """Parse and normalise a user's reference. Raises Rejected(INVALID) `invalid reference format`."""
     if _HEX64.fullmatch(text):
