@@ -18,7 +18,7 @@ from engine.builder.concurrency import Future
 from engine.builder.documents.cache_format import mount_key
 from engine.builder.progress import Progress, VertexProgress, VertexState
 from engine.builder.results import Deferred, ImportedStep, Pin, Result, SolvedStep
-from engine.drivers.interfaces.build_trees import Tree
+from engine.drivers.interfaces.build_trees import Tree, is_layer
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.formats.llb.graph import digest_of
@@ -187,9 +187,7 @@ class Build:
         self.executed: set[Digest] = set()
         self.pins: dict[Digest, Pin] = {}
         self.solved: dict[Digest, SolvedStep] = {}
-        self.images: list[ImageID] = []
-        self.image_snapshots: set[str] = set()
-        """The snapshots that have become layers of these images."""
+        self.images: dict[ImageID, Tree] = {}
         self.frontend = ""
         self.options: Mapping[str, str] = {}
         """The options of the frontend that the client has called."""
@@ -259,7 +257,7 @@ class Build:
     def finished(self, at: int) -> ReportBuildFinished:
         """Return the report of its success at a time, in ns."""
         sources = tuple(dict.fromkeys(image_id for image_id, _ in self.bases.resolved.values()))
-        snapshots = tuple(sorted(self.image_snapshots))
+        snapshots = tuple(sorted({part for tree in self.images.values() for part in tree if not is_layer(part)}))
         return ReportBuildFinished(
             build_id=self.build_id, at=at, images=tuple(self.images), sources=sources, snapshots=snapshots
         )

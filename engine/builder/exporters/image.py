@@ -110,7 +110,7 @@ class ImagePacker:
                 if is_classic:
                     add_command = replace(add_command, parent=self._named_base(product, add_command.image_id))
             with progress.action(f"writing image {add_command.image_id}"):
-                build.images.append(add_command.image_id)
+                build.images[add_command.image_id] = product.tree
                 finished = build.finished(add_command.at)
                 await self._registrar.add(
                     add_command, cause=build.cause, names=names, also=(finished,) if is_last else ()
@@ -225,7 +225,6 @@ class ImagePacker:
                 layers.append(await self._content.unpack(layer.blob, layer.diff_id, parent, build.hold))
             else:
                 layers.append(await self._store_layer(build, snapshot, layer, parent))
-        build.image_snapshots.update(snapshot for snapshot in packed.product.tree if not is_layer(snapshot))
         now = self._store.clock.now_ns()
         add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build")
         return replace(add, build=build.reference)

@@ -132,7 +132,7 @@ class ImageExporter:
             documents=documents if is_kept else NO_DOCUMENTS,
             also=_compressed_layers(adds, layout) if output.codec == GZIP else (),
         )
-        build.images += [add.image_id for add in adds]
+        build.images |= {add.image_id: image.product.tree for add, image in zip(adds, packed, strict=True)}
         progress.done(f"naming to {name}" for name in _tags(output))
         selection = _selection(adds, documents, layout.root.digest if is_kept else Digest(adds[0].image_id))
         for name in output.names if output.push else ():
