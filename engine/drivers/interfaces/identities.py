@@ -37,6 +37,14 @@ class Identities(Protocol):
         """
         ...
 
+    async def owner_in_image(self, path: str, rootfs: RootFilesystem) -> tuple[int, int]:
+        """Return the uid and gid that a path has in a container's image; (0, 0) if it does not exist.
+
+        Raises:
+            DriverError: The path cannot be resolved, for example because of a loop of links.
+        """
+        ...
+
 
 class HostDevices(Protocol):
     """Devices under the host's /dev."""

@@ -3,11 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from engine.aggregates.values.container.id_map import ALL_IDS, IdMap, IdRange, outside, reverse, with_owner
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.lib.errors import Reason, Rejected
+
+
+class BindIds(NamedTuple):
+    """What an `idmap` bind maps.
+
+    Attributes:
+        owner: The uid and gid of its source on disk.
+        user: The uid and gid in the container that get the owner's files.
+        maps_root: The container starts as root, and switches to that user later.
+    """
+
+    owner: tuple[int, int]
+    user: tuple[int, int]
+    maps_root: bool = False
 
 
 def encode(ranges: Sequence[IdRange]) -> list[dict[str, int]]:
@@ -38,20 +52,20 @@ def add_user_namespace(spec: dict[str, Any], id_map: IdMap, shifted: Collection[
             mount["options"].append("nodev")  # A volume is filled from the image, with its device nodes.
 
 
-def map_owner(spec: dict[str, Any], point: MountPoint, owner: tuple[int, int], id_map: IdMap | None) -> None:
-    """Map the owner of a bind's source to the container's user.
+def map_owner(spec: dict[str, Any], point: MountPoint, ids: BindIds, id_map: IdMap | None) -> None:
+    """Map the owner of a bind's source to a user of the container.
 
     Args:
         spec: The OCI spec that has the bind.
         point: The bind.
-        owner: The uid and gid of its source.
+        ids: The owner and the user.
         id_map: The id map of the container's user namespace, if it has one.
 
     Raises:
         Rejected: INVALID if that would let another user write as root.
     """
     id_map = id_map or ALL_IDS
-    user = _on_host(id_map, spec["process"]["user"]["uid"], spec["process"]["user"]["gid"])
+    owner, user = ids.owner, _on_host(id_map, *ids.user)
     is_writable = point.rw or point.read_only_non_recursive  # The mapping applies to the mounts below it too.
     if is_writable and any(owner_id == 0 != user_id for owner_id, user_id in zip(owner, user, strict=True)):
         raise Rejected(
@@ -60,7 +74,7 @@ def map_owner(spec: dict[str, Any], point: MountPoint, owner: tuple[int, int], i
             "create setuid programs of root there: mount it read-only, or give it another owner and group",
         )
     # For a mount, `containerID` is the id on disk, and `hostID` the one that processes of the host would see.
-    mapping = reverse(with_owner(ALL_IDS, owner, user=user, root=id_map.root))
+    mapping = reverse(with_owner(ALL_IDS, owner, user=user, root=id_map.root, maps_root=ids.maps_root))
     for mount in spec["mounts"]:
         if mount["destination"] == point.destination:
             mount["uidMappings"], mount["gidMappings"] = encode(mapping.uids), encode(mapping.gids)

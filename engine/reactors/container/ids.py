@@ -5,7 +5,8 @@ For a container with neither, these functions read no file and no state.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import posixpath
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from engine.aggregates.catalog import ID_RANGES
@@ -17,7 +18,8 @@ from engine.aggregates.values.container.id_map import IdMap, IdPool, own_range, 
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import has_own_range
 from engine.aggregates.values.volume.drivers import VolumeDriver
-from engine.drivers.interfaces.runtime import Runtime
+from engine.drivers.interfaces.identities import Identities
+from engine.drivers.interfaces.runtime import RootFilesystem, Runtime
 from engine.drivers.interfaces.volume import HostPaths
 from engine.eventlog.store import StateStore
 from engine.formats.oci import id_mappings
@@ -67,26 +69,45 @@ async def prepare_start(
         await store.report("lifecycle", correlation, LeaseIdRange(container_id=state.container_id, pool=pool))
 
 
-async def add_to_spec(
+async def bind_ids(
+    state: ContainerState, point: MountPoint, rootfs: RootFilesystem, identities: Identities, paths: HostPaths
+) -> id_mappings.BindIds:
+    """Return the owner of an `idmap` bind, and the user who gets that owner's files.
+
+    That is the container's user, if it names one. An image such as `postgres` names none: it starts as root, gives its
+    `VOLUME` to the user who has that folder in the image, and switches to that user.
+
+    Raises:
+        DriverError: The user is unknown, or the source is missing or is reached through a link.
+    """
+    owner = await paths.owner(point.source)
+    volumes = {posixpath.normpath(posixpath.join("/", path)) for path in state.config.volumes or {}}
+    if not state.config.user and point.destination in volumes:
+        uid, gid = await identities.owner_in_image(point.destination, rootfs)
+        if uid != 0:
+            return id_mappings.BindIds(owner, (uid, gid), maps_root=True)
+    user = await identities.resolve(state.config.user, (), rootfs)
+    return id_mappings.BindIds(owner, (user.uid, user.gid))
+
+
+def add_to_spec(
     spec: dict[str, Any],
     state: ContainerState,
     id_map: IdMap | None,
     generated_files: Collection[str],
-    paths: HostPaths,
+    binds: Iterable[tuple[MountPoint, id_mappings.BindIds]],
 ) -> None:
-    """Add a container's own range and the mappings of its binds to its spec.
+    """Add a container's own range and the mappings of its `idmap` binds to its spec.
 
     Raises:
         Rejected: The container's user cannot be mapped.
-        DriverError: The source of a bind is missing, or is reached through a link.
     """
     if id_map is not None and has_own_range(state.host):
         destinations = {point.destination for point in state.mounts}
         shifted = {point.destination for point in state.mounts if is_managed(point)}
         id_mappings.add_user_namespace(spec, id_map, shifted | (set(generated_files) - destinations))
-    for point in state.mounts:
-        if point.idmap:
-            id_mappings.map_owner(spec, point, await paths.owner(point.source), id_map)
+    for point, ids in binds:
+        id_mappings.map_owner(spec, point, ids, id_map)
 
 
 async def abort_own_fuse_connections(store: StateStore, runtime: Runtime, state: ContainerState) -> None:

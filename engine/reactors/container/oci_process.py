@@ -161,7 +161,12 @@ class ProcessSpecs:
         if process.selinux:
             await self._relabel(process, process.selinux)
         spec = await self.of_process(process)
-        await ids.add_to_spec(spec, state, self.id_map(state), process.files, self._paths)
+        binds = [
+            (point, await ids.bind_ids(state, point, rootfs, self._identities, self._paths))
+            for point in state.mounts
+            if point.idmap
+        ]
+        ids.add_to_spec(spec, state, self.id_map(state), process.files, binds)
         return spec
 
     async def _user_on_host(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[int, int]:
@@ -223,9 +228,8 @@ class ProcessSpecs:
             DriverError: The container's user or the source of the bind cannot be looked up.
         """
         if point.idmap:
-            user = await self._identities.resolve(state.config.user, (), rootfs)
-            owner = await self._paths.owner(point.source)
-            return with_owner(self.id_map(state) or ALL_IDS, owner, user=(user.uid, user.gid), root=(0, 0))
+            owner, user, maps_root = await ids.bind_ids(state, point, rootfs, self._identities, self._paths)
+            return with_owner(self.id_map(state) or ALL_IDS, owner, user=user, root=(0, 0), maps_root=maps_root)
         return self.id_map(state) if has_own_range(state.host) and not ids.is_managed(point) else None
 
     def _shared(self, state: ContainerState, sandboxing: Sandboxing) -> oci.Shared:

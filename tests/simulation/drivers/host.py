@@ -96,6 +96,10 @@ class SimulatedIdentities:
     ) -> Identity:
         return await self.resolve(user, groups, rootfs)
 
+    async def owner_in_image(self, path: str, rootfs: RootFilesystem) -> tuple[int, int]:
+        await trio.lowlevel.checkpoint()
+        return 0, 0
+
 
 class NoDevices:
     async def find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from engine.aggregates.container.id_rules import check_ids, check_volume
@@ -94,6 +96,20 @@ def test_only_the_containers_user_maps_to_the_owner_and_no_other_id_maps_to_root
     if other != user:
         is_left_out = other == 0 or outside(base.uids, other) == owner
         assert outside(mapping.uids, other) == (None if is_left_out else outside(base.uids, other))
+
+
+@given(owner=IDS | st.just(BASE + 1), user=IDS, has_range=st.booleans())
+def test_a_root_that_switches_to_the_user_writes_with_ids_that_are_not_roots(
+    owner: int, user: int, has_range: bool
+) -> None:
+    assume(user != 0)
+    base = own_range(BASE) if has_range else ALL_IDS
+    mapping = with_owner(base, (owner, owner), user=(user, user), root=(0, 0), maps_root=True)
+    free_id = outside(base.uids, user)
+    assert outside(mapping.uids, user) == owner
+    assert outside(mapping.uids, 0) == (None if free_id == owner else free_id)
+    for ranges in (mapping.uids, reverse(mapping).uids):
+        assert all(first.inside + first.size <= second.inside for first, second in pairwise(ranges))
 
 
 def test_a_host_that_cannot_map_ids_refuses_both_options() -> None:

@@ -94,22 +94,29 @@ def own_range(first_id: int) -> IdMap:
     return IdMap(uids=ranges, gids=ranges)
 
 
-def with_owner(id_map: IdMap, owner: tuple[int, int], *, user: tuple[int, int], root: tuple[int, int]) -> IdMap:
+def with_owner(
+    id_map: IdMap, owner: tuple[int, int], *, user: tuple[int, int], root: tuple[int, int], maps_root: bool = False
+) -> IdMap:
     """Return the mapping of an `idmap` bind, from the ids that processes see to those on disk.
 
-    The user is mapped to the owner. The roots on both sides get no other mapping, so that nobody can create a setuid
+    The user is mapped to the owner. No other id writes as the root of either side, so that nobody can create a setuid
     program or file capabilities of root. In particular the two ids are not swapped: if the user is root, a process
     with the owner's id would then write as root.
 
     Args:
         id_map: The mapping of all other ids.
         owner: The uid and gid of the bind's source on disk.
-        user: The uid and gid of the container's user.
+        user: The uid and gid that get the owner's files.
         root: The uid and gid of the container's root.
+        maps_root: Root writes with the ids on disk that the user leaves free. Otherwise it cannot create files, unless
+            it is the user.
     """
 
     def mapped(ranges: tuple[IdRange, ...], kind: int) -> tuple[IdRange, ...]:
         result = [IdRange(user[kind], owner[kind], 1)]
+        free_id = outside(ranges, user[kind])
+        if maps_root and user[kind] != root[kind] and free_id is not None and free_id != owner[kind]:
+            result.append(IdRange(root[kind], free_id, 1))
         for id_range in ranges:
             offset = id_range.outside - id_range.inside
             holes = ((hole, hole + 1) for hole in (user[kind], root[kind], owner[kind] - offset, -offset))

@@ -23,7 +23,7 @@ from engine.drivers.linux.host.user_paths import container_deadline
 from engine.drivers.linux.runtime.start_errors import not_running
 from engine.drivers.linux.sandbox.launcher import Call, Launcher, Task
 from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
-from engine.drivers.linux.storage.tasks.fields import RunningUserFields, User, UserFields
+from engine.drivers.linux.storage.tasks.fields import FileOwner, ResolveFields, RunningUserFields, User, UserFields
 from engine.drivers.linux.storage.tree.overlay_view import is_opaque, is_whiteout
 from engine.drivers.linux.storage.workers import ENTER_CONTAINER, READ_TREES
 from engine.formats.oci.spec import Identity
@@ -34,6 +34,9 @@ from engine.lib.files import closing_fd
 _FUNCTION = "engine.drivers.linux.storage.tasks.users:look_up_user"
 LOOK_UP = Task(_FUNCTION, UserFields[Overlay], User, READ_TREES)
 LOOK_UP_IN_RUNNING = Task(_FUNCTION, RunningUserFields[OpenFile], User, READ_TREES, enter=ENTER_CONTAINER)
+LOOK_UP_OWNER = Task(
+    "engine.drivers.linux.storage.tasks.users:look_up_owner", ResolveFields[Overlay], FileOwner, READ_TREES
+)
 CACHED_BYTES_MAX = 1 << 20
 MIN_FILE_AGE_NS = 1_000_000_000
 """After this time, another change of a file would have a different time."""
@@ -108,6 +111,11 @@ class LinuxIdentities:
         if is_cacheable:
             self._cache.add(own_key, identity)
         return identity
+
+    async def owner_in_image(self, path: str, rootfs: RootFilesystem) -> tuple[int, int]:
+        with _as_driver_error():
+            async with self._limiter:
+                return await self._launcher.run(LOOK_UP_OWNER(tree=Overlay(rootfs.image), path=path))
 
     async def _in_running(self, query: _Query, container_id: str, pid: int) -> Identity:
         user, groups = query

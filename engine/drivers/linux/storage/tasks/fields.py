@@ -447,6 +447,13 @@ class User(NamedTuple):
     home: str
 
 
+class FileOwner(NamedTuple):
+    """The owner and group of a file."""
+
+    uid: int
+    gid: int
+
+
 class CopyRootFields(TypedDict, Generic[Tree]):
     """Complete trees to copy into the empty `target`. The first one takes precedence."""
 

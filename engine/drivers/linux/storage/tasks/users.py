@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tasks.fields import User, UserFields
+from engine.drivers.linux.storage.tasks.fields import FileOwner, ResolveFields, User, UserFields
 from engine.drivers.linux.storage.tree.rooted import NotRegularError, Root
 
 ID_MAX = 2**31 - 1
@@ -50,6 +50,13 @@ class GroupEntry(NamedTuple):
 def look_up_user(fields: UserFields[str]) -> User:
     """Resolve a user with the files in a container's tree."""
     return resolve_user(fields["user"], fields["groups"], partial(read_file, Root(fields["root"])))
+
+
+def look_up_owner(fields: ResolveFields[str]) -> FileOwner:
+    """Return the owner of a path in a tree, or root if the path does not exist."""
+    root = Root(fields["tree"])
+    status = root.stat(root.resolve(os.fsencode(fields["path"])))
+    return FileOwner(status.st_uid, status.st_gid) if status else FileOwner(0, 0)
 
 
 def read_file(root: Root, path: str) -> bytes:
