@@ -63,7 +63,14 @@ from engine.planning.rollback.members import (
 )
 from engine.planning.rollback.observations import Now, observe, recent_trouble_of
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
-from engine.planning.rollback.unmarked import WAYS_OUT, UnmarkedMount, shared_fate_warnings, unmarked_mounts, wants_data
+from engine.planning.rollback.unmarked import (
+    WAYS_OUT,
+    UnmarkedMount,
+    shared_fate_warnings,
+    unmarked_mounts,
+    unsaved_writes_warnings,
+    wants_data,
+)
 from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
 from engine.planning.snapshot import marked_sources, sources_of
 from engine.reactors.settings import LiveSettings
@@ -181,7 +188,8 @@ class DeploymentHistory:
         unrestorable = (
             f"A failed update could not be rolled back: {each}. To avoid that, {WAYS_OUT}." for each in shares
         )
-        return [*unmarked, *unrestorable, *shared_fate_warnings(created, others, self._store.views)]
+        unsaved = (warning for state in concerned for warning in unsaved_writes_warnings(state, self._store.views))
+        return [*unmarked, *unrestorable, *unsaved, *shared_fate_warnings(created, others, self._store.views)]
 
     def prune_commands(self, state: ContainerState) -> tuple[ReportMembers, ...]:
         """Return the commands for the transaction in which a prune removes a container."""
