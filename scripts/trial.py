@@ -69,7 +69,7 @@ NEEDS = {
 """The shell commands that check for a need. Any other need is the name of a program on PATH."""
 RELEASE = "release"
 RELEASE_PARTS = ("main", "hosts")
-RELEASE_MINUTES = 100
+RELEASE_MINUTES = 165
 OUT_OF_TIME = "did not fit into the budget"
 EXIT_STATUS = {Verdict.PASSED: 0, Verdict.FAILED: 1, Verdict.INCOMPLETE: 3, Verdict.NOT_RUN: 3}
 PYTEST_SKIPS = re.compile(rb"\b(\d+) skipped\b.* in [\d.]+s")
@@ -151,7 +151,7 @@ def listing() -> str:
         "The times are estimates for a complete run on two processors.",
         "",
         f"{RELEASE:15}The whole suite, and a share of most trials below. It continues after an interruption.",
-        f"{'':15}Takes {RELEASE_MINUTES} minutes for each of its parts: {', '.join(RELEASE_PARTS)}.",
+        f"{'':15}Takes up to {RELEASE_MINUTES} minutes for each of its parts: {', '.join(RELEASE_PARTS)}.",
     ]
     for name, trial in trials().items():
         minutes = sum(part.minutes * part.total_rounds for part in trial.parts.values())

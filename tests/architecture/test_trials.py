@@ -66,6 +66,11 @@ def test_a_release_has_the_whole_suite_and_a_share_of_each_trial_with_short_roun
     assert all(part.minutes > 60 for name in trials().keys() - shared for part in trials()[name].parts.values())
 
 
+def test_a_release_runs_all_rounds_on_cgroup_v2_and_through_runc() -> None:
+    for part in (trials()["guest"].parts["kernel"], trials()["versions"].parts["runc"]):
+        assert part.release == part.total_rounds
+
+
 def test_the_trial_fuzz_runs_every_fuzzer() -> None:
     targets = sorted(folder.name for folder in (ROOT / "tests/fuzz/corpus").iterdir())
     assert list(trials()["fuzz"].parts["readers"].tests) == targets

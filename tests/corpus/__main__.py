@@ -31,13 +31,14 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("files", type=Path, help="a folder with one subfolder for each repository")
     parser.add_argument(
         "step",
-        choices=("select", "held-out", "again", "report"),
-        help="run cases that cover the options; those that were set aside; those that differed; or none",
+        choices=("select", "held-out", "again", "sample", "report"),
+        help="run cases that cover the options; those that were set aside; those that differed; random ones; or none",
     )
     parser.add_argument("--results", type=Path, default=ROOT / "tests/output/corpus", help="where the results are kept")
     parser.add_argument("--source", type=Path, default=ROOT, help="the engine's source tree")
     parser.add_argument("--jobs", type=int, default=1, help="the number of pairs of daemons that share the cases")
     parser.add_argument("--limit", type=int, help="run at most this many cases")
+    parser.add_argument("--seed", type=int, default=0, help="the seed of the step `sample`")
     return parser.parse_args()
 
 
@@ -120,6 +121,8 @@ def main() -> int:
         run_all([case for case in held_out if case not in results], arguments, results)
     elif arguments.step == "again":
         run_all([case for case, result in results.items() if result.unlisted(matches)], arguments, results)
+    elif arguments.step == "sample":
+        run_all(random.Random(arguments.seed).sample(cases, len(cases)), arguments, results)
 
     verdicts = {case: result.verdict(matches) for case, result in results.items()}
     print_differences([results[case] for case in results if verdicts[case] is Verdict.DIFFERENT], matches)
