@@ -180,18 +180,15 @@ def _architectures(profile: Mapping[str, Any], machine: str) -> list[str]:
 def _applies(rule: Mapping[str, Any], capabilities: frozenset[str], architecture: str, kernel: tuple[int, int]) -> bool:
     """Whether a rule applies: all its includes hold, and none of its excludes."""
     includes = rule.get("includes") or {}
-    excludes = rule.get("excludes") or {}
-    if not includes and not excludes:
-        return True
-    if includes.get("arches") and architecture not in includes["arches"]:
+    if not capabilities.issuperset(includes.get("caps") or ()):
         return False
-    if not all(name in capabilities for name in includes.get("caps") or ()):
+    if includes.get("arches") and architecture not in includes["arches"]:
         return False
     if includes.get("minKernel") and kernel < _version(includes["minKernel"]):
         return False
-    if architecture in (excludes.get("arches") or ()):
-        return False
-    if any(name in capabilities for name in excludes.get("caps") or ()):
+    if not (excludes := rule.get("excludes")):
+        return True
+    if architecture in (excludes.get("arches") or ()) or not capabilities.isdisjoint(excludes.get("caps") or ()):
         return False
     return not (excludes.get("minKernel") and kernel >= _version(excludes["minKernel"]))
 
