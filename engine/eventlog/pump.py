@@ -224,8 +224,13 @@ class Pump:
         return visible
 
 
+async def next_event(pump: Pump, after: int, *topics: str) -> Recorded:
+    """Wait for the first event after a position, of one of the topics if any are named."""
+    async with contextlib.aclosing(cast("AsyncGenerator[Recorded]", pump.subscribe(after, *topics))) as events:
+        return await anext(events)
+
+
 async def log_grows(pump: Pump, after: int, *topics: str) -> None:
     """Return when the log has an event after a position, of one of the topics if any are named."""
     if topics or pump.position <= after:
-        async with contextlib.aclosing(cast("AsyncGenerator[Recorded]", pump.subscribe(after, *topics))) as events:
-            await anext(events)
+        await next_event(pump, after, *topics)

@@ -12,6 +12,7 @@ from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, KEPT
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.container.compose import one_off_scope
 from engine.config.daemon import DaemonConfig
+from engine.eventlog.pump import next_event
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.backoff import RETRY_S_MAX
@@ -60,6 +61,8 @@ class DeploymentWatch:
                 self._wake(tasks, state.scope)
             run_forever(nursery, "limits of deployments", partial(self._tidy_forever, tasks))
             task_status.started()
+            if not self._store.views.deployments:  # No event of a container matters before the first deployment.
+                after = (await next_event(self._store.pump, after, DEPLOYMENT.name)).position - 1
             topics = (CONTAINER.name, DEPLOYMENT.name, KEPT.name)
             await follow_log(self._store, "deployments", after, *topics, handle=partial(self._handle, tasks))
 
