@@ -63,7 +63,7 @@ def restore(
         backup: A folder from `replay backup`.
         root: The data root.
         end_containers: Kills the containers with these ids, and waits for their end.
-        force: Restore even if there are containers that the backup does not know, or runs that it does not know.
+        force: Restore even if there are containers, runs or snapshots that the backup does not know.
 
     Yields:
         Lines for the administrator.
@@ -82,13 +82,14 @@ def restore(
         if problem := salvage(staged, projections, "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
         present_views, present = _empty_views()
-        salvaged = salvage(root, [present, present_views.volumes], "")
+        salvaged = salvage(root, [present, present_views.volumes, present_views.snapshots], "")
         is_present_intact = salvaged.position > 0 and not salvaged.problem
         newer = _newer_folders(root, views.containers, views.kept, present if is_present_intact else None)
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
         restarted = ", ".join(_started_since(views.containers, present))
+        snapshots = _newer_snapshots(views.snapshots, present_views.snapshots)
         if not force:
-            _refuse_losses(_described({path.name for path in newer}, present), restarted)
+            _refuse_losses(_described({path.name for path in newer}, present), restarted, snapshots)
         held = list(overtaken(views, earlier, present))
         ended = trio.run(_record_stop, staged, root, views, [state for state, _ in held])
         end_containers({path.name for path in newer})
@@ -110,7 +111,8 @@ def restore(
         yield f"The backup was made during {', '.join(ended)}. That work counts as failed, and is not repeated."
     if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
-    yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
+    yield "The next start deletes images and networks that are newer than the backup."
+    yield from _forgotten_data(root, snapshots, views.volumes, present_views.volumes)
     yield from _lost_files(root, views.containers, views.images, views.volumes, views.snapshots)
 
 
@@ -126,8 +128,8 @@ def _described(container_ids: Collection[str], present: Containers) -> str:
     return ", ".join((*names, *(f"{short_id} (removed or unknown)" for short_id in others)))
 
 
-def _refuse_losses(newer: str, restarted: str) -> None:
-    """Raise ConfigError if one of these lists of containers is not empty."""
+def _refuse_losses(newer: str, restarted: str, snapshots: Sequence[SnapshotState]) -> None:
+    """Raise ConfigError if one of these lists of containers and snapshots is not empty."""
     losses = []
     if newer:
         losses.append(
@@ -139,12 +141,18 @@ def _refuse_losses(newer: str, restarted: str) -> None:
             f"the next start would kill the containers that were started since the backup: {restarted}. "
             "Start the engine and stop them first, or add --force"
         )
+    if snapshots:
+        losses.append(
+            f"the backup does not contain the snapshots {', '.join(state.reference for state in snapshots)}. "
+            "Start the engine and restore or export those that you need. With --force, only their files stay"
+        )
     if losses:
         raise ConfigError(". Also, ".join(losses))
 
 
 def _why_held(state: ContainerState, writers: Sequence[str]) -> str:
-    line = f"{state.name} stays stopped, because its data may have been changed by {abridged(writers, _NAMES_MAX)}."
+    names = ["its replacement" if name == state.name else name for name in writers]
+    line = f"{state.name} stays stopped, because its data may have been changed by {abridged(names, _NAMES_MAX)}."
     policy = state.host.restart_policy
     if not has_policy(policy):
         return line
@@ -253,14 +261,43 @@ def _disown_unfinished(root: Path, snapshots: Snapshots) -> None:
         folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
 
 
+def _newer_snapshots(snapshots: Snapshots, present: Snapshots) -> list[SnapshotState]:
+    """Return the snapshots of the present log that the backup does not know."""
+    known = {state.spec.snapshot_id for state in snapshots}
+    return [state for state in present.all_ready() if state.keep and state.spec.snapshot_id not in known]
+
+
+def _forgotten_data(
+    root: Path, snapshots: Sequence[SnapshotState], volumes: Volumes, present: Volumes
+) -> Iterator[str]:
+    """Yield where the snapshots and volumes are that no list shows any more, because the backup lacks them."""
+    for state in snapshots:
+        for folder in _folders_of(root, state):
+            yield f"The snapshot {state.reference} is newer than the backup. Its files stay in {folder}."
+    newer = (state.name for state in present if volumes.get(state.name) is None)
+    if names := sorted(name for name in newer if exists(root / "volumes" / name)):
+        yield (
+            "These volumes are newer than the backup. Their files stay, and `docker volume create NAME` brings one "
+            f"back: {', '.join(names)}"
+        )
+
+
 def _lost_files(
     root: Path, containers: Containers, images: Images, volumes: Volumes, snapshots: Snapshots
 ) -> Iterator[str]:
     """Yield advice about the objects of the backup that have been removed since it was made."""
-    if names := sorted(
-        state.name for state in containers if state.run and not exists(root / "rootfs" / state.container_id)
-    ):
-        yield f"These containers have lost their files; remove them and create them again: {', '.join(names)}"
+    lost = [state for state in containers if state.run and not exists(root / "rootfs" / state.container_id)]
+    if names := sorted(state.name for state in lost):
+        yield (
+            f"These containers have lost their files: {', '.join(names)}. Replace them with `docker compose up -d "
+            "--force-recreate`, or remove them and create them again."
+        )
+    for state in lost:
+        for point in (point for point in state.mounts if point.anonymous):
+            yield (
+                f"{state.name} has {point.destination} in an anonymous volume. `--force-recreate` keeps that, but a "
+                f"container that you create again needs `-v {point.name}:{point.destination}`."
+            )
     local = (state.name for state in volumes if state.driver == "local" and not state.options.get("device"))
     if lost_volumes := sorted(name for name in local if not exists(root / "volumes" / name)):
         yield (

@@ -1,11 +1,14 @@
 """Finds the containers of a backup whose data was written by containers that the backup does not know. Pure.
 
-Such a container may be an older version of a database, which must not start by itself on migrated files.
+Such a container may be an older version of a database, which must not start by itself on migrated files. An
+application changes its database without a mount, so a replacement with another image counts as such a writer too.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.volume.folders import Data, overlap
@@ -14,22 +17,32 @@ from engine.projections.containers import Containers
 from engine.projections.views import Views
 
 
+class Run(NamedTuple):
+    """A run of a container, with the data of its writable mounts. For `roles`, see `ContainerState`."""
+
+    name: str
+    roles: tuple[str, ...]
+    image_id: str
+    written: list[Data]
+
+
 class RunHistory(Containers):
     """Also remembers every run in the log, including those of removed containers.
 
     Attributes:
-        runs: By container id and run, if it has writable mounts, its name and their data.
+        runs: By container id and the number of the run.
     """
 
     def __init__(self, views: Views) -> None:
         super().__init__()
         self._views = views
-        self.runs: dict[tuple[str, int], tuple[str, list[Data]]] = {}
+        self.runs: dict[tuple[str, int], Run] = {}
 
     def changed(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         super().changed(key, before, after)
-        if after is not None and after.starting and (written := sources_of(after, self._views, writable=True)):
-            self.runs[key, after.run] = after.name, written
+        if after is not None and after.starting:
+            written = sources_of(after, self._views, writable=True)
+            self.runs[key, after.run] = Run(after.name, after.roles, after.image_id, written)
 
 
 def overtaken(backup: Views, earlier: RunHistory, present: RunHistory) -> Iterator[tuple[ContainerState, list[str]]]:
@@ -42,16 +55,21 @@ def overtaken(backup: Views, earlier: RunHistory, present: RunHistory) -> Iterat
         earlier: The runs in the backup.
         present: The runs in the log that the backup replaces.
     """
-    writers: dict[Data, set[str]] = {}
-    for (container_id, run), (name, written) in present.runs.items():
-        if (container_id, run) not in earlier.runs and backup.containers.get(container_id) is None:
-            for data in written:
-                writers.setdefault(data, set()).add(name)
+    writers: defaultdict[Data, set[str]] = defaultdict(set)
+    successors: defaultdict[str, list[Run]] = defaultdict(list)
+    for (container_id, number), run in present.runs.items():
+        if (container_id, number) not in earlier.runs and backup.containers.get(container_id) is None:
+            for data in run.written:
+                writers[data].add(run.name)
+            for role in run.roles:
+                successors[role].append(run)
     for state in backup.containers:
         now = present.get(state.container_id)
         if now is not None and now.alive and now.run == state.run:
             continue
         mounted = sources_of(state, backup)
         shared = (data for data in writers if any(overlap(data, own) for own in mounted))
-        if names := sorted({name for data in shared for name in writers[data]}):
-            yield state, names
+        names = {name for data in shared for name in writers[data]}
+        names.update(run.name for role in state.roles for run in successors[role] if run.image_id != state.image_id)
+        if names:
+            yield state, sorted(names)

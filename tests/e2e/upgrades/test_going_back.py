@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.upgrades.releases import FORMER, OLDER, set_aside
+from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import ROOT, Engine, run_ishmaeld
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -70,6 +72,39 @@ def test_going_back_keeps_newer_files_and_holds_older_containers(engine: Engine,
     assert (engine.data_root / "volumes/new/_data/file").exists()
     engine.cli("start", "db")
     assert "Traceback" not in engine.log.read_text()
+
+
+def test_a_restore_names_newer_data_and_holds_a_container_that_another_image_has_replaced(
+    engine: Engine, tmp_path: Path
+) -> None:
+    backup = tmp_path / "backup"
+    engine.start()
+    engine.load_busybox()
+    engine.cli("run", "-d", "--name=app", "--restart=always", *SLEEP)
+    engine.cli("run", "-d", "--name=same", "-v", "/data", *SLEEP)
+    volume = engine.json("/containers/same/json")["Mounts"][0]["Name"]
+    assert engine.replay("backup", "--keys", str(backup)).returncode == 0
+    install_cli_plugins(engine)
+    engine.cli("commit", "app", "migrating")
+    engine.cli("rm", "-f", "app", "same")
+    engine.cli("undo", "--forget", "same")
+    engine.cli("run", "--rm", "--name=app", "migrating", "true")
+    engine.cli("run", "--rm", "--name=same", "-v", "new:/new", "busybox", "touch", "/new/precious")
+    engine.cli("snapshot", "create", "--name=weekly", "new")
+    engine.stop()
+
+    refused = run_ishmaeld("restore", str(backup), *engine.arguments)
+    assert (refused.returncode, "does not contain the snapshots new@weekly" in refused.stderr) == (1, True)
+    said = run_ishmaeld("restore", "--force", str(backup), *engine.arguments).stdout
+    assert re.findall(r"(\w+) stays stopped, because .* by (.*?)\.", said) == [("app", "its replacement")]
+    assert f"needs `-v {volume}:/data`" in said
+    assert "`docker volume create NAME` brings one back: new\n" in said
+    (folder,) = re.findall(r"The snapshot new@weekly .* stay in (.*)\.", said)
+    engine.start()
+    assert running(engine) == set()
+    assert list(Path(folder).rglob("precious"))
+    engine.cli("volume", "create", "new")
+    assert engine.out("run", "--rm", "-v", "new:/new", "busybox", "ls", "/new") == "precious"
 
 
 def test_files_stay_on_their_disk_and_a_failed_move_changes_nothing(engine: Engine, tmp_path: Path) -> None:
