@@ -392,6 +392,11 @@ class ContainerOperations:
         await self._wait_for_exit(store.newest(container_id), error_prefix)
         await self.wait_for_removal(container_id)
 
+    async def would_keep_files(self, state: ContainerState, cause: Cause) -> bool:
+        """Return whether undo would keep the files of a container that is removed now."""
+        terms = await self._retention.terms_for(cause, (ObjectKind.CONTAINER, state.container_id))
+        return keeping.keeps_files(keeping.container(terms, state, self._store.views.networks))
+
     async def wait_for_removal(self, container_id: ContainerID) -> ContainerState:
         """Wait until a removal that has begun is complete. Raises StuckError."""
         self._removal_delay.skip(container_id)

@@ -44,7 +44,7 @@ class ContainerPruner:
         """Remove all stopped containers that match the filters.
 
         Returns:
-            The ids of the removed containers, and the bytes in their read-write layers.
+            The ids of the removed containers, and the bytes in their read-write layers, unless undo keeps those.
         """
         with single_prune(self._prune_lock):
             selection = PruneFilter(filters.validate(PRUNE_FILTERS | {PROTECTED}), self._store.clock.now_ns())
@@ -60,7 +60,8 @@ class ContainerPruner:
                 check = self._store.claims.guard(deleter_of(filters), (ObjectKind.CONTAINER, state.container_id))
                 try:
                     check()
-                    size = await self._sizes.writable_layer(state)
+                    is_kept = await self._containers.would_keep_files(state, cause)
+                    size = 0 if is_kept else await self._sizes.writable_layer(state)
                     if not dry_run:
                         await self._containers.remove(state, cause, force=False, volumes=False, prune_check=check)
                 except Rejected:

@@ -96,7 +96,7 @@ class ImageRemovals:
         """Remove the images without a tag, or with `dangling=false` all images that no container uses.
 
         Returns:
-            What was untagged and deleted, and the bytes in the deleted layers.
+            What was untagged and deleted, and the bytes in the deleted layers that undo does not keep.
         """
         filters.validate(PRUNE_FILTERS | {"dangling", UNUSED_FOR})
         with single_prune(self._prune_lock):
@@ -105,6 +105,7 @@ class ImageRemovals:
             if is_dry_run(filters):
                 return await self._dry_run(matches, cause, only_dangling=only_dangling)
             images = self._store.views.images
+            kept_layers = self._store.views.kept.layers
             all_records: list[Record] = []
             reclaimed_bytes = 0
             async for listed in Yielding(children_first(images)):
@@ -112,7 +113,7 @@ class ImageRemovals:
                 if not (state and is_prunable_image(state, images, only_dangling=only_dangling) and matches(state)):
                     continue
                 platforms = self._plans.platforms_of(images.names_of(state.image_id).all)
-                sizes = {str(layer.chain_id): layer.size for image in (state, *platforms) for layer in image.layers}
+                layers = {str(layer.chain_id): layer for image in (state, *platforms) for layer in image.layers}
                 try:
                     records = await self._remove_unused(state, cause)
                     if not only_dangling and not records:
@@ -120,7 +121,8 @@ class ImageRemovals:
                 except Rejected:
                     continue  # another request removed or used it meanwhile
                 all_records += records
-                reclaimed_bytes += sum(sizes.get(record.get("Deleted", ""), 0) for record in records)
+                deleted = filter(None, (layers.get(record.get("Deleted", "")) for record in records))
+                reclaimed_bytes += sum(layer.size for layer in deleted if layer.chain_id not in kept_layers)
             await self._forget_unreachable_documents(cause)
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._store, "image", reclaimed_bytes, cause)
@@ -166,13 +168,18 @@ class ImageRemovals:
         prune = ImagePrune(self._dry_runs.claims_for(cause, dry_run=True))
         records: list[Record] = []
         reclaimed_bytes = 0
+        kept_layers = set(self._store.views.kept.layers)
         for removal in prune.removals(matches, only_dangling=only_dangling):
             state = removal.image
             records += [{"Untagged": parse(name).familiar} for name in removal.names]
             if removal.delete:
                 layers = prune.unused_layers(state)
                 records += [{"Deleted": digest} for digest in (state.image_id, *layers)]
-                reclaimed_bytes += sum(layer.size for layer in state.layers if layer.chain_id in layers)
+                terms = await self._retention.terms_for(cause, (ObjectKind.IMAGE, state.image_id))
+                if keeping.keeps_files(self._keep(terms, removal, needs_space=True)):
+                    kept_layers.update(state.chain)
+                freed = set(layers) - kept_layers
+                reclaimed_bytes += sum(layer.size for layer in state.layers if layer.chain_id in freed)
             await trio.lowlevel.checkpoint()
         return records, reclaimed_bytes
 
@@ -238,12 +245,17 @@ class ImageRemovals:
             check()
             removal = replace(removal, image=store.views.images.find(removal.image.image_id))
             platforms = self._plans.platforms_of(removal.names)
-            needs_space = needs_space and not any(store.claims.of(key, [Claim.ROLLBACK_OF_REMOVED]))
-            kept = keeping.image(terms, store.views.images, removal, needs_space=needs_space)
+            kept = self._keep(terms, removal, needs_space=needs_space)
             commands = removal.commands(store.views.images, store.clock.now_ns())
             with trio.CancelScope(shield=True):  # The next holder of the lock must see this commit.
                 committed = await store.log.execute(*kept, *commands, cause=cause, check=check)
         return platforms, committed.position
+
+    def _keep(self, terms: keeping.Terms | None, removal: Removal, *, needs_space: bool) -> keeping.Commands:
+        """Return the commands with which undo keeps what a removal takes."""
+        key = (ObjectKind.IMAGE, removal.image.image_id)
+        needs_space = needs_space and not any(self._store.claims.of(key, [Claim.ROLLBACK_OF_REMOVED]))
+        return keeping.image(terms, self._store.views.images, removal, needs_space=needs_space)
 
     async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:
         """Wait until the reactor has removed the image, and return the layers that went with it.

@@ -222,7 +222,7 @@ class VolumeOperations:
         """Remove the unused local volumes that have no options and match the label filters.
 
         Returns:
-            The names of the removed volumes, and the bytes in them.
+            The names of the removed volumes, and the bytes in those that undo does not keep.
         """
         with single_prune(self._prune_lock):
             dry_run = is_dry_run(filters)
@@ -245,7 +245,8 @@ class VolumeOperations:
                     continue
                 if self._reactor.mounts.placements.is_elsewhere(state.name) and PROTECTED not in filters:
                     continue  # Removing a link would free nothing.
-                size = await self._sizes.volume(VolumeName(state.name))
+                is_kept = keeping.keeps_files(keeping.volume(await self._retention.terms_for(cause, key), state))
+                size = 0 if is_kept else await self._sizes.volume(VolumeName(state.name))
                 try:
                     if not dry_run:
                         await self._remove(state, cause, claims.guard(deleter, key))

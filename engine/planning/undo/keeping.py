@@ -141,6 +141,11 @@ def volume(terms: Terms | None, state: VolumeState) -> Commands:
     return terms.keep(removed, lost)
 
 
+def keeps_files(commands: Commands) -> bool:
+    """Return whether the removal with these commands leaves the object's files, and so frees no space."""
+    return any(not command.lost for command in commands)
+
+
 def folder_of(commands: Commands) -> KeptID:
     """Return the id under which the folder of a volume is kept; "" if it is deleted."""
     return next((command.kept_id for command in commands if not command.lost), KeptID(""))

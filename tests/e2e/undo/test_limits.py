@@ -144,7 +144,8 @@ def test_a_prune_frees_layers_that_an_undo_can_pull(engine: Engine, tmp_path: Pa
         registry.push("app", "1", image_of(layer_of({"a": b"a" * 1000})))
         layers = set((engine.data_root / "layers").iterdir())
         engine.cli("pull", f"{registry.address}/app:1")
-        engine.cli("image", "prune", "-af")
+        foreseen = engine.out("image", "prune", "-af", "--filter", "dry-run=true").splitlines()[-1]
+        assert engine.out("image", "prune", "-af").splitlines()[-1] == foreseen == "Total reclaimed space: 1kB"
         assert set((engine.data_root / "layers").iterdir()) <= layers
         assert "needs a pull" in engine.out("undo", "--list")
         engine.cli("undo")

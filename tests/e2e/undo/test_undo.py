@@ -342,6 +342,7 @@ def test_a_dry_run_lists_exactly_the_objects_that_the_prune_removes(engine: Engi
         listed = prune(engine, kind, dry_run="true", **filters)
         assert prune(engine, kind, **filters) == listed
         assert kind == "build" or any(listed.values())
+        assert not listed.get("SpaceReclaimed"), "undo keeps all of it"
 
     assert [row["Names"] for row in engine.json("/containers/json?all=1")] == [["/vault"]]
     assert prune(engine, "volumes", protected="safe")["VolumesDeleted"] == ["safe"]
