@@ -138,6 +138,15 @@ def test_a_task_gets_its_volume_from_a_plugin_that_nothing_has_used_yet(
         node.cli("volume", "rm", "share")
 
 
+def test_the_hostname_of_a_task_has_only_its_address_on_the_overlay_network(node: Engine) -> None:
+    """Scripts for Redis clusters announce the output of `hostname -i`."""
+    node.cli("network", "create", "-d", "overlay", "--subnet", "10.9.0.0/24", "announced")
+    create(node, "member", "--network", "announced", "--hostname", "me")
+    (task,) = running(node, "member", 1)
+    (line,) = node.out("exec", container(task), "grep", "-w", "me", "/etc/hosts").splitlines()
+    assert line.startswith("10.9.0.")
+
+
 def test_options_templates_secrets_and_configs_reach_the_container(node: Engine) -> None:
     node.cli("secret", "create", "key", "-", data="hush")
     node.cli("config", "create", "--template-driver", "golang", "ini", "-", data='{{secret "key"}}-{{env "WHO"}}')

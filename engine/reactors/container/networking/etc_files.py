@@ -10,6 +10,7 @@ import msgspec
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container import etc_files as render
 from engine.aggregates.values.container.sysctls import has_ipv6
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.drivers.interfaces.storage import ContainerFolders
 from engine.eventlog.store import StateStore
@@ -128,9 +129,10 @@ class EtcFiles:
         """On the host's network, the host's file is used, unless the user adds names, which may have to override it."""
         if state.host.network_mode == "host" and not state.host.extra_hosts:
             return self._host_profile.read_file("/etc/hosts")
-        addresses = [
-            address for endpoint in endpoints for address in (endpoint.ipv4_address, endpoint.ipv6_address) if address
-        ]
+        # Other containers cannot reach an address on a swarm's gateway network. Source: moby `getEtcHostsAddrs`.
+        gateway_network = self._networks.named(GATEWAY_NETWORK)
+        reachable = [each for each in endpoints if not gateway_network or each.network_id != gateway_network.network_id]
+        addresses = [address for endpoint in reachable or endpoints for address in endpoint.addresses]
         gateways = [endpoint.ipv4_gateway for endpoint in endpoints if endpoint.ipv4_gateway]
         bridge = self._networks.named("bridge")
         if bridge is not None and bridge.settings.pools:
