@@ -392,6 +392,16 @@ def test_a_failing_update_follows_its_failure_action(
     assert (model.web.update.state.value, model.images()) == (state, ["v1"] * remaining)
 
 
+@pytest.mark.parametrize("mode", [{"replicas": 3}, {"Mode": GLOBAL}])
+def test_an_update_that_waits_for_its_own_port_continues_with_stop_first(model: ModelSwarm, mode: dict) -> None:
+    port = {"Ports": [{"TargetPort": 1, "PublishedPort": 1, "PublishMode": "host"}]}
+    model.deploy(EndpointSpec=port, **mode)
+    model.deploy(image="v2", EndpointSpec=port, UpdateConfig=START_FIRST, **mode)
+    assert "host-mode port already in use" in str(model.errors())
+    model.deploy(image="v2", EndpointSpec=port, UpdateConfig={"Order": "stop-first"}, **mode)
+    assert model.images() == ["v2"] * 3
+
+
 @pytest.mark.parametrize("order", ["start-first", "stop-first"])
 def test_a_task_that_fails_right_after_its_start_is_rolled_back_at_once(model: ModelSwarm, order: str) -> None:
     model.deploy(replicas=1)

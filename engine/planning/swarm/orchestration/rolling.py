@@ -126,6 +126,7 @@ def advance_update(draft: Draft) -> None:
     """Update the next slots, or complete the update."""
     if draft.service.spec.mode.is_job:
         return
+    _make_way(draft)
     _hand_over(draft)
     progress = draft.service.update
     policy = _policy(draft.service)
@@ -156,6 +157,21 @@ def _replace(draft: Draft, slot: str, *, starts_first: bool) -> None:
             draft.want(task, Phase.SHUTDOWN, reason)
     origin = TaskOrigin(reason=reason, replaces=old[0].id, by_update=True)
     draft.create(slot, Phase.RUNNING if starts_first else Phase.READY, origin)
+
+
+def _make_way(draft: Draft) -> None:
+    """Shut down the old tasks for which a `start-first` update has waited, after a change to `stop-first`.
+
+    The new task may need their port. That change of the spec has ended the update, and begins none for these slots.
+    """
+    if draft.service.update is not None or _policy(draft.service).order == "start-first":
+        return
+    for slot in draft.limited(slot for slot, tasks in draft.slots.items() if len(tasks) > 1):
+        if any(
+            task.origin.by_update and not task.running_at and draft.is_current(task) for task in draft.staying(slot)
+        ):
+            for task in [task for task in draft.wanted(slot) if not draft.is_current(task)]:
+                draft.want(task, Phase.SHUTDOWN, "the order of updates was changed to stop-first")
 
 
 def _hand_over(draft: Draft) -> None:
