@@ -84,7 +84,7 @@ class ContainerReactors:
         runtime = drivers.runtime
         network = parts.network
         storage = parts.storage
-        self._network = network
+        self.network = network
         self.health = HealthReactor(store, runtime, drivers.streams, parts.specs)
         self._execs = ExecReactor(store, runtime, parts.specs)
         self.checkpoints = CheckpointHandler(store, drivers.checkpoints)
@@ -121,8 +121,8 @@ class ContainerReactors:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all containers require now, then follow the log from `after`."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._network.names.follow, after, name="names")
-            run_forever(nursery, "egress", self._network.egress.record_periodically)
+            nursery.start_soon(self.network.names.follow, after, name="names")
+            run_forever(nursery, "egress", self.network.egress.record_periodically)
             self.log_plugins.begin(nursery)
             for reactor in self._in_order:
                 await nursery.start(reactor.run, after)

@@ -250,7 +250,7 @@ class Engine:
             probes,
             recovery_s,
         )
-        return metrics.observe(self.app, self._reactors.swarm, nursery, after)
+        return metrics.observe(self.app, self._reactors.swarm, self._reactors.containers.network, nursery, after)
 
     async def wait_for_metrics_plugin(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""

@@ -16,6 +16,12 @@ from quart import Response
 
 from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildStarted
 from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates.container.events import (
+    ContainerRemoved,
+    ContainerRemoveRequested,
+    ContainerStarted,
+    ContainerStartRequested,
+)
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.container.health import HealthStatus
@@ -26,7 +32,9 @@ from engine.api.routes.system.info import count_containers
 from engine.daemon.monitoring.swarm_metrics import SwarmMetrics
 from engine.drivers.interfaces.host import Host
 from engine.eventlog.store import StateStore, follow_log
+from engine.lib.clock import SECOND_NS
 from engine.reactors.container.health import HealthReactor
+from engine.reactors.container.networking.sandbox import ContainerNetwork
 from engine.swarm.reactor import SwarmReactor
 from engine.version import ENGINE_VERSION
 
@@ -40,6 +48,11 @@ _BUILD_FAILURES = {
     'target stage "': "build_target_not_reachable_error",
 }
 """dockerd's reasons, by a fragment of the error. The log has only the error's text."""
+_OTHER_FAILURE, _CANCELLED = "error_processing_commands_error", "build_canceled"
+_FIRST_ACTIONS = {"container": ("create", "start", "delete", "commit"), "network": ("allocate", "connect", "release")}
+"""The series that exist from the start, because `increase` misses the action with which a series begins."""
+_NOT_BY_REQUEST = ("container.start", "container.remove", "container.wait", "container.attach", "network.connect")
+"""Requests that are not timed: they only wait, or the engine also does this work by itself, as for a restart policy."""
 
 
 class Metrics(Collector):
@@ -76,6 +89,11 @@ class Metrics(Collector):
             )
             for kind in ("container", "image", "network")
         }
+        for kind, actions in _FIRST_ACTIONS.items():
+            for action in actions:
+                self._actions[kind].labels(action)
+        self._requested_ns: dict[tuple[str, str], int] = {}
+        """When each start and removal that is in progress began, by action and container id."""
         self._commits = prometheus.Histogram(
             "ishmael_log_commit_seconds", "Duration of commits", buckets=COMMIT_BUCKETS_S, registry=registry
         )
@@ -89,20 +107,26 @@ class Metrics(Collector):
             self._events.labels(event.NAME)  # `increase` misses the event with which a series begins
         self._builds = prometheus.Counter("builder_builds_triggered", "Started builds", registry=registry)
         self._failures = prometheus.Counter("builder_builds_failed", "Failed builds", ["reason"], registry=registry)
+        for reason in (*_BUILD_FAILURES.values(), _OTHER_FAILURE, _CANCELLED):
+            self._failures.labels(reason)
         self._messages_before = store.views.events.produced
 
-    def observe(self, app: EngineApp, swarm: SwarmReactor, nursery: trio.Nursery, after: int) -> EngineApp:
+    def observe(
+        self, app: EngineApp, swarm: SwarmReactor, network: ContainerNetwork, nursery: trio.Nursery, after: int
+    ) -> EngineApp:
         """Begin to count, and return the application that serves `/metrics` and `/health`.
 
         Args:
             app: The Docker API, whose requests are timed.
             swarm: The node's swarm, whose objects are counted while the node is a manager.
+            network: Connects containers to their networks, which is timed.
             nursery: Runs the task that follows the log.
             after: Events after this position are counted.
         """
         app.before_request_funcs[None].append(self._time_request)  # The application may be serving already.
         self._registry.register(SwarmMetrics(swarm))
         self._probes.start_observers.append(self._probe_starts.observe)
+        network.observers.append(lambda action, seconds: self._actions["network"].labels(action).observe(seconds))
         self._store.log.commits.observers.append(self._commits.observe)
         nursery.start_soon(self._follow, after, name="metrics")
         metrics_app = EngineApp()
@@ -121,7 +145,7 @@ class Metrics(Collector):
         request = current_request()
         start_time = trio.current_time()
         kind, _, verb = request.action.partition(".")
-        if kind in self._actions and request.method != "GET" and verb not in ("wait", "attach"):
+        if kind in self._actions and request.method != "GET" and request.action not in _NOT_BY_REQUEST:
             histogram = self._actions[kind].labels("delete" if verb == "remove" else verb)
             request.at_end(lambda: histogram.observe(trio.current_time() - start_time))
 
@@ -135,9 +159,22 @@ class Metrics(Collector):
                 self._builds.inc()
             case BuildFailed(error=error):
                 reasons = (reason for fragment, reason in _BUILD_FAILURES.items() if fragment in error)
-                self._failures.labels(next(reasons, "error_processing_commands_error")).inc()
+                self._failures.labels(next(reasons, _OTHER_FAILURE)).inc()
             case BuildCancelled():
-                self._failures.labels("build_canceled").inc()
+                self._failures.labels(_CANCELLED).inc()
+            case ContainerStartRequested():
+                self._requested_ns["start", recorded.key] = recorded.time_ns
+            case ContainerRemoveRequested():
+                self._requested_ns.setdefault(("delete", recorded.key), recorded.time_ns)
+            case ContainerStarted():
+                self._time_action("start", recorded)
+            case ContainerRemoved():
+                self._time_action("delete", recorded)
+                self._requested_ns.pop(("start", recorded.key), None)  # The last start may have failed.
+
+    def _time_action(self, action: str, outcome: Recorded) -> None:
+        if (requested_ns := self._requested_ns.pop((action, outcome.key), None)) is not None:
+            self._actions["container"].labels(action).observe(max(0, outcome.time_ns - requested_ns) / SECOND_NS)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics, for one scrape."""

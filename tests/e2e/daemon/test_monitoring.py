@@ -20,7 +20,7 @@ from engine.lib.rpc.messages import decode
 from engine.lib.rpc.proto.otlp_pb2 import ExportRequest, Span
 from engine.lib.rpc.proto.pprof_pb2 import Profile
 from tests.support.clients.buildx import install_buildx
-from tests.support.engine import ROOT, Engine
+from tests.support.engine import ROOT, Engine, running_engine
 from tests.support.plugins.servers import Stub, connected, exchange, socket_beside
 
 pytestmark = pytest.mark.root
@@ -50,6 +50,19 @@ def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 
 def scraped(engine: Engine, path: str = "/metrics") -> str:
     return exchange(connected(engine, 9323), f"GET {path} HTTP/1.0\r\nHost: node7\r\n\r\n".encode()).decode()
+
+
+def test_the_actions_include_those_that_the_engine_does_by_itself() -> None:
+    """Docker's guide to Prometheus draws the network actions while it runs a container."""
+    with running_engine("--metrics-addr=:9323") as engine:
+        assert 'builder_builds_failed_total{reason="build_canceled"} 0.0' in scraped(engine)
+        engine.cli("run", "--rm", "busybox", "true")
+        engine.cli("run", "-d", "--restart=on-failure:2", "busybox", "false")
+        counts = {"container": {"start": 4, "delete": 1}, "network": {"allocate": 4, "connect": 4, "release": 4}}
+        for kind, actions in counts.items():
+            for action, count in actions.items():
+                line = f'engine_daemon_{kind}_actions_seconds_count{{action="{action}"}} {count}.0'
+                engine.wait_for(lambda: line in scraped(engine))
 
 
 def test_metrics_count_what_happened_and_the_dashboard_uses_them(

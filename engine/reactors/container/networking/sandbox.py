@@ -87,6 +87,12 @@ class ContainerNetwork:
         self.etc = EtcFiles(store, settings, drivers.folders, self.names, self.legacy_links)
         self.ports = PortMover(store, drivers.sandboxes, settings.host.ephemeral)
         self.port_holder = PortHolder(store, settings, drivers.sandboxes)
+        self.observers: list[Callable[[str, float], None]] = []
+        """Called with dockerd's name for each completed action, and its duration in seconds."""
+
+    def _observe(self, action: str, began: float) -> None:
+        for observe in self.observers:
+            observe(action, trio.current_time() - began)
 
     def lock(self, container_id: ContainerID) -> trio.Lock:
         """Return the lock for changes of a container's networks, each of which may move its default route and ports."""
@@ -105,11 +111,13 @@ class ContainerNetwork:
 
     async def join(self, state: ContainerState, netns_fd: int, planned: Sequence[Join]) -> None:
         """Give a namespace these endpoints, with their ports. Raises DriverError or Rejected."""
+        began = trio.current_time()
         await self.egress.restrict(state, planned)
         await self.sandboxes.join(state.container_id, netns_fd, planned)
         for join in planned:
             if join.network.of_plugin and join.default_route:
                 await self.plugin_networks.publish(state, join)
+        self._observe("connect", began)
 
     def plan_joins(
         self, state: ContainerState, endpoints: Sequence[Endpoint], ports: tuple[PublishedPort, ...]
@@ -123,6 +131,7 @@ class ContainerNetwork:
         self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint], planned: Sequence[Join]
     ) -> None:
         """Join a new namespace to its networks, and serve names in it. Raises DriverError."""
+        began = trio.current_time()
         if planned:
             await self.join(state, netns_fd, planned)
         networks = (self._networks.get(endpoint.network_id) for endpoint in endpoints)
@@ -131,6 +140,7 @@ class ContainerNetwork:
         await self.names.serve(state, netns_fd, endpoints)
         if vips := await self.balance(netns_fd, endpoints):
             self._balanced[state.container_id] = vips
+        self._observe("allocate", began)
 
     async def balance(self, netns_fd: int, endpoints: Sequence[Endpoint]) -> Mapping[str, tuple[str, ...]]:
         """Give a new namespace the virtual addresses of its networks, and return them. Raises DriverError."""
@@ -189,9 +199,11 @@ class ContainerNetwork:
         Raises:
             DriverError: The kernel refused.
         """
+        began = trio.current_time()
         self._balanced.pop(container_id, None)
         await self._resolver.stop_serving(container_id)
         await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)
+        self._observe("release", began)
 
     async def adopt(self, state: ContainerState, pid: int) -> None:
         """Take over the namespace of a container that an earlier engine started. Raises DriverError or OSError."""
