@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -23,6 +24,8 @@ from engine.lib.errors import DriverError
 
 if TYPE_CHECKING:
     from engine.daemon.monitoring.traces import Tracer
+
+logger = logging.getLogger("ishmael.traces")
 
 
 async def start_webhooks(
@@ -53,6 +56,8 @@ def start_tracing(
     url = environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or (base and f"{base}/v1/traces")
     if not url or environment.get("OTEL_SDK_DISABLED") == "true" or environment.get("OTEL_TRACES_EXPORTER") == "none":
         return ()
+    if environment.get("OTEL_TRACES_SAMPLER", "parentbased_always_on") != "parentbased_always_on":
+        logger.warning("OTEL_TRACES_SAMPLER is not supported: all traces are sent, so sample them in the collector")
     tracer = load_tracer()(url, environment, store)
     span_readers.append(tracer.pass_on)
     run_forever(nursery, "traces of builds", tracer.follow_builds)
