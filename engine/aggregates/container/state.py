@@ -586,7 +586,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         shared_network=event.shared_network,
         network_lost_at=0,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
-        health=Health(status=HealthStatus.STARTING if probed else HealthStatus.NONE),
+        health=Health(status=HealthStatus.STARTING, log=state.health.log) if probed else Health(),
         health_since=event.at,
         track_record=replace(record, first_started_at=record.first_started_at or event.at),
     )

@@ -45,6 +45,18 @@ def test_a_container_turns_unhealthy_and_then_healthy(engine: Engine) -> None:
     engine.cli("rm", "-f", "probed")
 
 
+def test_the_results_of_probes_outlast_a_restart_of_the_container(engine: Engine) -> None:
+    """After autoheal has restarted a container, they are what says why."""
+    probe = ("--health-cmd=test -e /dev/first || exec sleep 1000; echo refused; false", "--health-interval=100ms")
+    script = "test -e /ran || touch /ran /dev/first; exec sleep 1000"
+    engine.cli("run", "-d", "--name=healed", *probe, "--health-retries=1", "busybox", "sh", "-c", script)
+    engine.wait_for(lambda: health(engine, "healed")["Status"] == "unhealthy")
+    engine.cli("restart", "-t", "0", "healed")
+    seen = health(engine, "healed")
+    assert (seen["Status"], seen["FailingStreak"], seen["Log"][-1]["Output"]) == ("starting", 0, "refused\n")
+    engine.cli("rm", "-f", "healed")
+
+
 def test_a_probe_that_hangs_is_ended_and_counts_as_a_failure(engine: Engine) -> None:
     """A timeout is exit code -1."""
     engine.cli(
