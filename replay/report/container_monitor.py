@@ -19,7 +19,7 @@ import msgspec
 
 from replay.log.find_log import HttpStatusError, request_engine
 from replay.report.disk_usage import disk_usage
-from replay.report.output_lines import OutputLine, parse_logs
+from replay.report.output_lines import OutputLine, displayed, parse_logs
 
 INTERVAL_S = 5.0
 SAMPLES_MAX = 120
@@ -53,12 +53,14 @@ class LiveContainer(msgspec.Struct, frozen=True, kw_only=True):
         actions: The actions that get a button.
         cpu: The CPU use in percent of one processor, oldest first.
         memory: The memory use in bytes, oldest first.
+        probe_output: What the last health check of an unhealthy container has printed. The log has it only encrypted.
     """
 
     id: str
     actions: tuple[str, ...]
     cpu: list[float]
     memory: list[int]
+    probe_output: str = ""
 
 
 class ContainerMonitor:
@@ -159,7 +161,14 @@ class ContainerMonitor:
             actions=ACTIONS.get(row["State"], ()) if self._controls else (),
             cpu=[round(max(0, 100 * (b.cpu_ns - a.cpu_ns) / (b.at_ns - a.at_ns)), 1) for a, b in pairwise(samples)],
             memory=[sample.memory_bytes for sample in samples],
+            probe_output=self._probe_output(row["Id"]) if row["Status"].endswith("(unhealthy)") else "",
         )
+
+    def _probe_output(self, container_id: str) -> str:
+        with suppress(*ENGINE_ERRORS):  # it has ended meanwhile
+            output = self._poll(f"/containers/{container_id}/json")["State"]["Health"]["Log"][-1]["Output"]
+            return displayed(" ".join(output.split()))
+        return ""
 
     def _measure(self, container_id: str) -> None:
         samples = self._samples[container_id]

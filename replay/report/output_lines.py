@@ -30,7 +30,9 @@ class OutputLine(msgspec.Struct, frozen=True):
 
 def displayed(line: str) -> str:
     """Return a line without a terminal's colours, and with other control characters as their numbers."""
-    return printable(_COLOUR.sub("", line[:LINE_LENGTH_MAX]).rstrip("\r").expandtabs())
+    text = printable(_COLOUR.sub("", line[:LINE_LENGTH_MAX]).rstrip("\r").expandtabs())
+    rest = len(line.rstrip("\r")) - LINE_LENGTH_MAX
+    return f"{text} [{rest:,} more characters are not shown or searched]" if rest > 0 else text
 
 
 def parse_logs(body: bytes, *, tty: bool) -> Iterator[OutputLine]:

@@ -12,10 +12,11 @@ const showDetails = (() => {
     const fact = (name, value) => (value.length ? [el("dt", {}, name), el("dd", {}, value)] : []);
     dialog.className = card.tone;
     fillIfChanged($("details-title"), [card.tone, card.name], () => [drawing(card.tone), el("span", {}, card.name)]);
-    fillIfChanged($("facts"), card, () => [
+    fillIfChanged($("facts"), [card, live?.probe_output], () => [
       el("p.status", {}, el("b", {}, card.status), card.detail && ` · ${card.detail}`),
       card.explanation && el("p", {}, card.explanation),
       el("dl", {},
+        fact("Health check", live?.probe_output ?? ""),
         fact("Started", card.explanation || !card.since_ms ? "" : dayAndClock(card.since_ms)), fact("Image", card.image),
         fact(GROUP_KINDS[card.group?.kind], card.group?.name ?? ""), fact("Host", card.host), fact("Ports", portList(card)), fact("ID", id.slice(0, 12))),
     ]);

@@ -54,6 +54,7 @@ const page = (() => {
     document.title = host ? `${host} · Replay` : "Replay";
     $("span").textContent = !end ? "No events." : `${counted(marks.length, "event")} from ${dayAndClock(marks[0].time_ms)} to ${dayAndClock(end.time_ms)}, `
       + `${moment(end.time_ms).year} (${zone(end.time_ms)}).${cut ? ` The page leaves out ${counted(cut, "older event")}.` : ""}`;
+    fillIfChanged($("errors"), page.data.errors, () => page.data.errors.map((cause) => el("p", {}, el("b", {}, "Error: "), cause)));
     for (const section of sections) {
       section.update?.();
       const count = section.badge?.() ?? 0;

@@ -16,6 +16,8 @@ from msgspec.structs import asdict, replace
 from engine.aggregates.container.events import ContainerStartFailed, ContainerStartRequested
 from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
+from engine.aggregates.system import conditions
+from engine.aggregates.values.condition import Severity
 from replay.explain.explanation import Failure
 from replay.explain.failures.overview import failures_in
 from replay.log.last_output import last_output
@@ -48,6 +50,13 @@ class _LogProgress:
         self.failures: tuple[FailureEntry, ...] = ()
         self.numbers: dict[int, int] = {}
         self.lanes: list[int] = []
+
+    @property
+    def errors(self) -> list[str]:
+        """The causes of the open conditions that are errors, after the log's name if it has one."""
+        state = self.engine_state.states.get(conditions.DECIDER.stream(conditions.HOST))
+        causes = (each.cause for each in (state.open.values() if state else ()) if each.severity is Severity.ERROR)
+        return [displayed(f"{self.name}: {cause}" if self.name else cause) for cause in causes]
 
     def entry(self, reader: LogReader, failure: Failure, *, with_output: bool) -> FailureEntry:
         """Add its container and the last output to a failure."""
@@ -144,9 +153,10 @@ class PageBuilder:
     def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
         """Return the events after a number, or the last `events_max` of them."""
         cards = tuple(card for log in self._logs.values() for card in log.card_builder.cards)
+        errors = tuple(error for log in self._logs.values() for error in log.errors)
         if only_log := self._logs.get(""):
             page_data = only_log.lane_builder.page_data(after=after, events_max=events_max)
-            return replace(page_data, failures=only_log.failures, cards=cards)
+            return replace(page_data, failures=only_log.failures, cards=cards, errors=errors)
         groups = {lane.node: lane.group for lane in self._lanes if lane.node}
         lanes = list(self._lanes)
         failures = []
@@ -166,4 +176,5 @@ class PageBuilder:
             host=SWARM if SWARM in self._logs else "hosts",
             failures=tuple(sorted(failures, key=lambda failure: -failure.time_ms)),
             cards=cards,
+            errors=errors,
         )

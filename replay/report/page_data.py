@@ -142,6 +142,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
         host: The host's name, or "" if the log does not have it.
         failures: The failures, newest first.
         cards: The containers that exist at `head`.
+        errors: The causes of the conditions of the severity `error` that hold at `head`.
         generation: Under `replay serve`, it changes when the server has dropped old events and numbered the rows anew.
     """
 
@@ -153,6 +154,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     failures: tuple[FailureEntry, ...] = ()
     cards: tuple[Card, ...] = ()
+    errors: tuple[str, ...] = ()
     generation: int = 0
 
 

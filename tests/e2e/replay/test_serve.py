@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import signal
 import ssl
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -98,6 +99,22 @@ def test_the_page_shows_running_containers_only_with_the_password(engine: Engine
             assert browser.run(f"fetch('{path}').then((answer) => answer.status)") == status
         assert browser.run("document.querySelectorAll('#actions button').length") == 0
         assert browser.run(f"fetch('pause?id={web}', {{method: 'POST'}}).then((answer) => answer.status)") == 403
+
+
+def test_the_page_shows_an_open_error_and_the_output_of_a_failed_health_check(engine: Engine, browser: Browser) -> None:
+    probe = ("--health-cmd=curl localhost", "--health-interval=1s", "--health-retries=1")
+    api = engine.out("run", "-d", *probe, "busybox", "sleep", "1000")
+    forwarding = ("ip", "netns", "exec", engine.name, "sysctl", "-qw")
+    with serving(engine) as url:
+        browser.open(url)
+        click_when_there(engine, browser, f".card[href$='{api}']")
+        engine.wait_for(lambda: "curl: not found" in browser.text("#details"), 60)
+        subprocess.run([*forwarding, "net.ipv4.ip_forward=0"], check=True)
+        try:
+            engine.wait_for(lambda: "forward" in browser.text("#errors"), 60)
+        finally:
+            subprocess.run([*forwarding, "net.ipv4.ip_forward=1"], check=True)
+        engine.wait_for(lambda: "forward" not in browser.text("#errors"), 60)
 
 
 def test_the_page_changes_containers_with_control(engine: Engine, browser: Browser) -> None:

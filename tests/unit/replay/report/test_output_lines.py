@@ -23,6 +23,6 @@ def test_frames_tell_the_streams_apart_and_long_lines_are_cut() -> None:
 
     body = frame(1, b"x" * 10_000) + frame(2, b"error\n")
     assert list(parse_logs(body, tty=False)) == [
-        OutputLine(1500, "x" * LINE_LENGTH_MAX),
+        OutputLine(1500, "x" * LINE_LENGTH_MAX + " [8,000 more characters are not shown or searched]"),
         OutputLine(1500, "error", is_stderr=True),
     ]
