@@ -32,6 +32,7 @@ from engine.drivers.registry.http import Transport
 from engine.drivers.registry.policy import RegistryPolicy, endpoints, is_insecure, tls_context
 from engine.lib.errors import DriverError, ErrorKind
 from tests.deadlines import DEADLINE_S
+from tests.support.certificates import Authority
 from tests.support.parts.registry_client import (
     AHAB,
     BLOB,
@@ -450,6 +451,20 @@ async def test_tls_trusts_the_authority_in_the_registrys_certs_d_folder_and_no_o
         (trusted / "ca.crt").write_bytes(crt.read_bytes())
         async with RegistryClient(RegistryPolicy(certs_dir=str(tmp_path / "certs.d"))) as client:
             assert (await client.manifest(reference, None)).body == MANIFEST
+
+
+@pytest.mark.parametrize("trusted", ["issuer.crt", "server.cert"])
+async def test_a_certificate_in_certs_d_need_not_be_a_root(tmp_path: Path, trusted: str) -> None:
+    issuer = Authority(tmp_path, "issuer", parent=Authority(tmp_path, "root"))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*issuer.issue("server", "0.0.0.0"))
+    with serving(lambda request: answer(request, 200, MANIFEST)) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        host = f"0.0.0.0:{server.server_address[1]}"  # It leads to loopback, but is not insecure by default.
+        (tmp_path / host).mkdir()
+        (tmp_path / host / "ca.crt").write_bytes((tmp_path / trusted).read_bytes())
+        async with RegistryClient(RegistryPolicy(certs_dir=str(tmp_path))) as client:
+            assert (await client.manifest(parse(f"{host}/app:1"), None)).body == MANIFEST
 
 
 async def test_a_push_token_has_write_scope_and_for_a_mount_also_read_scope_on_the_source() -> None:

@@ -44,6 +44,7 @@ def context(tls: LogPlan) -> ssl.SSLContext:
         tls_context.check_hostname = False
         tls_context.verify_mode = ssl.CERT_NONE
     else:
+        tls_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The given authority need not be a root.
         tls_context.load_default_certs()
         if tls["ca"]:
             tls_context.load_verify_locations(tls["ca"])
