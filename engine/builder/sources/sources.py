@@ -269,19 +269,21 @@ class Sources:
         """Return the image for a name, and its digest in the name's repository ("" if it was never in a registry).
 
         An image to which the user has given the name wins. Otherwise the registry decides. BuildKit's resolve `mode`
-        `pull` asks the registry in any case; the other modes mean the same here.
+        `pull` asks the registry, for a digest only to verify a signature; the other modes mean the same here.
         """
         if mode not in ("", "default", "pull", "local"):
             raise Rejected(Reason.INVALID, f"invalid resolvemode: {mode}")
         reference = parse_reference(name).with_default_tag()
-        must_ask = (mode == "pull" or build.settings.pull) and not reference.digest
+        pulls = mode == "pull" or build.settings.pull
+        must_ask = pulls and not reference.digest
         image_id, digest = build.bases.resolved.get((name, platform, must_ask), (ImageID(""), ""))
         state = self._store.views.images.get(image_id)
         # An image that was only looked up may exist with other blobs, from another source.
         if state is not None and (not digest or state.had_digest(Digest(digest))):
             return state, digest
         image: ImageState | RemoteImage
-        if not must_ask and (state := self._local(name, platform)) is not None:
+        state = None if must_ask else self._local(name, platform)
+        if state is not None and (not pulls or await self._images.enforcer.allows_use(name, state)):
             is_id = self._store.views.images.lookup(name) is None
             await self._images.enforcer.check_use(reference.familiar_name if is_id else name, state)
             image = state

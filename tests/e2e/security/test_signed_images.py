@@ -414,6 +414,15 @@ def test_the_signature_policy_applies_to_builds(
     assert build(f"FROM {signed}").startswith("0 ")
 
 
+def test_a_build_with_pull_verifies_a_base_that_was_pulled_without_a_policy(shop: Shop, engine: Engine) -> None:
+    base = shop.publish("base", small("base"), "shop")
+    set_policy(engine, None)
+    engine.cli("pull", base)
+    shop.trust()
+    assert UNVERIFIED in engine.cli("buildx", "build", "-", data=f"FROM {base}", check=False).stderr
+    engine.cli("buildx", "build", "--pull", "-", data=f"FROM {base}")
+
+
 def test_the_signature_policy_applies_to_swarm_tasks(shop: Shop, engine: Engine) -> None:
     """A task pulls an image that is here without a verdict, although its digest is pinned."""
     set_policy(engine, None)
