@@ -115,6 +115,10 @@ class AuthenticationError(DriverError):
     """A registry's challenge cannot be answered: the client sent no password, or the token server has refused."""
 
 
+class PullDeniedError(DriverError):
+    """A registry has denied a pull. Clients get "not found" as from Docker, but the image may only need a login."""
+
+
 class StuckError(DriverError):
     """A step has failed for a minute. The engine goes on trying it, but nobody should wait for that."""
 

@@ -17,11 +17,13 @@ import msgspec
 
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.registry.challenges import challenges
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError, ErrorKind, PullDeniedError
 from engine.lib.sockets.http_transport import TunnelRefusedError
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """What decoding foreign JSON can raise."""
+_CERTIFICATE_REFUSALS = ("CERTIFICATE", "UNKNOWN_CA")
+"""The words in OpenSSL's reasons if either side has refused the other's certificate, or the lack of one."""
 RETRIABLE_STATUS = frozenset({408, 429, 500, 502, 503, 504})
 
 
@@ -38,7 +40,7 @@ def refusal(response: httpx.Response, body: bytes, reference: Reference | None, 
         if code == "DENIED" or (not code and status == 403):
             message = f"pull access denied for {reference.familiar_name}, repository does not exist or may require "
             message += "'docker login'"
-            return DriverError(operation, f"{message}: {cause}", kind=ErrorKind.NOT_FOUND)
+            return PullDeniedError(operation, f"{message}: {cause}", kind=ErrorKind.NOT_FOUND)
         if code == "MANIFEST_UNKNOWN" or (not code and status == 404):
             cause = cause if code else "manifest unknown: manifest unknown"
             return DriverError(
@@ -97,7 +99,8 @@ def unreachable_host(error: httpx.TransportError, operation: str) -> DriverError
 def _may_pass(error: httpx.HTTPError) -> bool:
     if isinstance(error, httpx.ProxyError):  # Each attempt is a login, and a few with a wrong password lock an account.
         return isinstance(error, TunnelRefusedError) and error.status in RETRIABLE_STATUS
-    return not any(isinstance(cause, ssl.SSLCertVerificationError) for cause in _causes(error))
+    reasons = (cause.reason or "" for cause in _causes(error) if isinstance(cause, ssl.SSLError))
+    return not any(word in reason for reason in reasons for word in _CERTIFICATE_REFUSALS)
 
 
 def refuses_login(error: httpx.TransportError | DriverError) -> bool:

@@ -13,7 +13,7 @@ from engine.aggregates.deployment import NoteUpgrade
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.eventlog.store import StateStore
-from engine.lib.errors import DriverError, ErrorKind, Rejected
+from engine.lib.errors import DriverError, ErrorKind, PullDeniedError, Rejected
 from engine.planning.rollback.tags import Answer, Problem, answer_of, sightings_after
 from engine.planning.rollback.wanted import UpgradeRequest
 from engine.reactors.image.policy import PolicyEnforcer
@@ -60,7 +60,8 @@ class TagChecks:
                     login = credentials_for(reference, credentials)
                     results[name] = reference.digest or await self._registries.digest(reference, login)
             except (DriverError, Rejected) as error:
-                is_missing = isinstance(error, DriverError) and error.kind is ErrorKind.NOT_FOUND
+                is_not_found = isinstance(error, DriverError) and error.kind is ErrorKind.NOT_FOUND
+                is_missing = is_not_found and not isinstance(error, PullDeniedError)
                 results[name] = Problem.MISSING if is_missing else Problem.UNREACHABLE
                 errors.extend(() if is_missing else [f"{name}: {error.message}"])
 

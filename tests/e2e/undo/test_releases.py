@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,7 @@ from engine.lib.clock import SECOND_NS
 from tests.support.audit import events_of
 from tests.support.images import ARCHITECTURE, busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
+from tests.support.parts.registry_client import answer, serving
 from tests.support.rollback.site import SERVE, Deploy, Site, service, shell
 from tests.support.servers.registry import running_registry
 
@@ -139,6 +141,15 @@ def test_the_image_of_a_hook_is_judged_and_a_digest_is_never_young(releases: Rel
     site.app["pre_start"][0]["image"] += f"@{digest}"
     assert "Updating app." in site.upgrade(0, *MIN_AGE)
     assert releases.local("hook") == {"1"}
+
+
+def test_an_image_that_needs_a_login_is_not_called_missing(releases: Releases) -> None:
+    def deny(request: Any) -> None:
+        answer(request, 200 if request.path == "/v2/" else 403, b"")
+
+    with serving(deny) as registry:
+        releases.site.app["image"] = f"{registry.address}/private"
+        assert "may require 'docker login'" in releases.site.upgrade(1, "--dry-run")
 
 
 def test_after_twelve_releases_only_the_images_of_kept_deployments_remain(releases: Releases) -> None:

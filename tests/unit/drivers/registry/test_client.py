@@ -467,6 +467,22 @@ async def test_a_certificate_in_certs_d_need_not_be_a_root(tmp_path: Path, trust
             assert (await client.manifest(parse(f"{host}/app:1"), None)).body == MANIFEST
 
 
+async def test_a_missing_client_certificate_is_not_retried(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.crt)
+    context.load_cert_chain(*authority.issue("server", "0.0.0.0"))
+    context.verify_mode = ssl.CERT_REQUIRED
+    with serving(lambda request: answer(request, 200, MANIFEST)) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        host = f"0.0.0.0:{server.server_address[1]}"
+        (tmp_path / host).mkdir()
+        (tmp_path / host / "ca.crt").write_bytes(authority.crt.read_bytes())
+        async with RegistryClient(RegistryPolicy(certs_dir=str(tmp_path))) as client:
+            with pytest.raises(DriverError, match="tls: ") as refused:
+                await client.manifest(parse(f"{host}/app:1"), None)
+    assert not refused.value.retriable
+
+
 async def test_a_push_token_has_write_scope_and_for_a_mount_also_read_scope_on_the_source() -> None:
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):
