@@ -40,6 +40,7 @@ from engine.eventlog.store import StateStore, follow_states
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected, StuckError
+from engine.lib.printable import abridged
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.deployments.history import DeploymentHistory
@@ -62,6 +63,7 @@ logger = logging.getLogger("ishmael.rollback")
 CHECK_INTERVAL_S = 0.25
 REPLACED_DATA_NS = 7 * 86_400 * SECOND_NS
 RETRY_DELAYS_S = (0.5, 2.0)
+_NAMES_MAX = 5
 _SETTLED_SNAPSHOT = (SnapshotStatus.ABSENT, SnapshotStatus.READY)
 
 
@@ -122,7 +124,7 @@ class RollbackWorkflow:
                     f"was undone, so the former containers{' and data' if history.is_data_restored else ''} are back"
                 )
             error = f"the rollback of {history.name} has failed and {result}: {history.error}"
-            await execute(ReportRolledBack(scope=scope, error=error))
+            await execute(ReportRolledBack(scope=scope, error=error + self._note_on_used_data(history, rollback)))
             return
         try:
             with _giving_up_when_stuck():
@@ -133,6 +135,19 @@ class RollbackWorkflow:
         else:
             report = ReportRolledBack(scope=scope, warnings=tuple(self._warnings(history, rollback)))
             await execute(self._next_deployment(history, rollback, members, error), report)
+
+    def _note_on_used_data(self, history: HistoryState, rollback: Rollback) -> str:
+        """Return a sentence about marked data on which the target of a failed rollback has run; "" if there is none."""
+        if references := self._saved_data(history, rollback):
+            snapshots = abridged(references, _NAMES_MAX)
+            return f". If the other version has changed the marked data, restore it from the snapshot {snapshots}"
+        return ""
+
+    def _saved_data(self, history: HistoryState, rollback: Rollback) -> tuple[str, ...]:
+        """Return the snapshots that a rollback has taken of the marked data that it does not restore."""
+        views = self._store.views
+        unrestored = data_of(history.current, rollback.restored_volumes, views)
+        return tuple(filter(views.snapshots.ready, (f"{data.name}@{rollback.keep_as}" for data in unrestored)))
 
     async def _bring_back(self, history: HistoryState, rollback: Rollback) -> tuple[Member, ...]:
         """Restore the data and the containers, and return the members. Raises Rejected."""
@@ -189,17 +204,26 @@ class RollbackWorkflow:
         states = [self._store.container(member.container_id) for member in members]
         # A mount that has kept its newer data is a likely cause.
         mounts = list(unrestored_mounts(states, rollback.restored_data, self._store.views))
-        error = "; ".join((*problems.values(), *mounts))
         if not goes_on:
             hint = "" if history.is_responding or rollback.detach else " (--detach does not wait for the containers)"
-            raise Rejected(Reason.SYSTEM, error + hint)
-        replaced = [state for state in states if state.container_id not in history.current.container_ids]
-        ordered = DependencyGraph(self._store.views.containers).in_start_order(replaced)
-        for state in (state for state in ordered if state.container_id in problems):
-            command = f"docker rollback --to {history.current.number} {state.name}"
-            advice = f"`{command}` returns only that container to its new version"
-            return "; ".join((*problems.values(), advice, *mounts))  # A message may be cut after the advice.
-        return error
+            raise Rejected(Reason.SYSTEM, "; ".join((*problems.values(), *mounts)) + hint)
+        advice = self._advice(history, rollback, [member for member in members if member.container_id in problems])
+        return "; ".join((*problems.values(), advice, *mounts))  # A message may be cut after the advice.
+
+    def _advice(self, history: HistoryState, rollback: Rollback, failing: Sequence[Member]) -> str:
+        """Return a clause with a command that may help if old containers do not run on the restored data.
+
+        A container's new version helps only if a mount has kept newer data. One that has failed would damage the rest.
+        """
+        views = self._store.views
+        failed = {member.service for member in history.current.members if member.failure}
+        replaced = (member for member in failing if member.container_id not in history.current.container_ids)
+        states = [self._store.container(member.container_id) for member in replaced if member.service not in failed]
+        for state in DependencyGraph(views.containers).in_start_order(states):
+            if any(unrestored_mounts([state], rollback.restored_data, views)):
+                command = f"docker rollback --to {history.current.number} {state.name}"
+                return f"`{command}` returns only that container to its new version"
+        return f"`docker rollback --list {history.name}` shows the earlier deployments"
 
     async def _problems(self, rollback: Rollback, members: Sequence[Member]) -> AsyncGenerator[tuple[str, str], None]:
         """Start the members, and yield the id and the problem of each watched one as soon as it has failed."""
@@ -349,7 +373,6 @@ class RollbackWorkflow:
         self, history: HistoryState, rollback: Rollback, members: tuple[Member, ...], error: str
     ) -> BeginDeployment:
         """If only one container has gone back, the mixture takes the place of the deployment that ends."""
-        views = self._store.views
         target = history.numbered(rollback.to)
         assert target is not None, "nothing is dropped during a rollback"
         is_whole = target.container_ids == {member.container_id for member in members}
@@ -365,10 +388,7 @@ class RollbackWorkflow:
             rollback_error=error,
             left_out=target.left_out if has_all_data else (target.number, *target.left_out[-1:]),
         )
-        saved = (
-            f"{each.name}@{rollback.keep_as}" for each in data_of(history.current, rollback.restored_volumes, views)
-        )
-        snapshots = tuple(filter(views.snapshots.ready, saved))
+        snapshots = self._saved_data(history, rollback)
         return BeginDeployment(scope=history.scope, deployment=deployment, snapshots=snapshots)
 
 

@@ -300,6 +300,7 @@ def test_a_rollback_without_data_that_fails_is_undone_and_not_repeated(tell: Any
         await shop.skip_time(60)
         report = (await reports(shop))[0]
         assert report.startswith("the rollback of shop has failed and was undone, so the former containers are back: ")
+        assert "restore it from the snapshot shop_data@rollback-" in report
         assert "--detach" not in report, "nobody has run a command"
         assert len(events(shop, RollbackRequested)) == 1
         assert any("has failed and was undone" in each for each in project_changes(shop.world, "shop"))
@@ -318,7 +319,8 @@ def test_restored_data_stays_if_the_old_version_fails_too_and_is_the_target_of_t
         await shop.skip_time(2 * DAY_S)
         (error,) = await shop.conditions("rollback")
         assert error["Cause"].startswith("shop does not work after its rollback: shop-app-1 has exited with code 1")
-        assert "`docker rollback --to 3 shop-app-1`" in error["Cause"]
+        assert "`docker rollback --list shop`" in error["Cause"]
+        assert "--to 3" not in error["Cause"], "that version has failed, and would damage the restored data"
         assert (error["Severity"], shop.data, (await shop.verdicts())[4]) == ("error", ORDERS, "failed")
         assert (await shop.world.ask("GET", "/deployments/shop/progress?since=4")).json["Stage"] == "failed"
 
