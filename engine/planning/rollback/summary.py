@@ -1,6 +1,7 @@
 """The short text that tells a person what has become of an update (docs/guides/updates.md). Pure.
 
-It has one line each for what is down or left out, what runs, the update, the data, the warnings, and what to do.
+It has one line each for what is down or left out, what runs, the update, the data, the warnings, the unmarked data,
+and what to do.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, HistoryState, Response, UpgradeEnded, Verdict
 from engine.aggregates.values.container.compose import SERVICE_LABEL
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, VERSION_LABEL
+from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, VERSION_LABEL, OnFailedUpdate
 from engine.aggregates.values.upgrade import Findings, Hindrance, Report
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
@@ -101,10 +102,11 @@ def next_report(history: HistoryState, views: Views, now: Now, unmarked: Sequenc
         advice += ["Check that the registry answers." if dry_run.failure else "Run `docker upgrade` when it suits you."]
     if outcome and outcome.response and unmarked:
         advice.append("Check the data that was not rolled back, which the new version may have changed.")
-    if warnings := [*(history.warnings if outcome and outcome.response else ()), *(unmarked if outcome else ())]:
-        more = f" (and {len(warnings) - WARNINGS_MAX} more)" if len(warnings) > WARNINGS_MAX else ""
-        lines.append(f"Warnings: {'; '.join(warnings[:WARNINGS_MAX])}{more}.")
+    lines += _list_line("Warnings", history.warnings if outcome and outcome.response else ())
+    lines += _list_line("Unmarked data", unmarked if outcome else ())
     lines.append(f"To do: {' '.join(advice) or 'nothing.'}")
+    if outcome and outcome.response:  # A phone shows only the first words.
+        lines[0] = f"Rolled back. {lines[0]}"
     first, *others = (_LONG_ID.sub(lambda found: found[1], printable(line))[:LINE_LENGTH_MAX] for line in lines)
     return replace(
         report,
@@ -113,6 +115,13 @@ def next_report(history: HistoryState, views: Views, now: Now, unmarked: Sequenc
         is_urgent=len(advice) > has_sightings,
         container_id=_failed_container(outcome.update) if outcome and outcome.update else "",
     )
+
+
+def _list_line(title: str, items: Sequence[str]) -> Iterator[str]:
+    """Yield a line with the first items, unless there are none."""
+    if items:
+        more = f" (and {len(items) - WARNINGS_MAX} more)" if len(items) > WARNINGS_MAX else ""
+        yield f"{title}: {'; '.join(items[:WARNINGS_MAX])}{more}."
 
 
 def _error_of(project: str, run: UpgradeEnded) -> str:
@@ -170,6 +179,7 @@ def _lines(
     if left_out := left_out_sentences(findings):
         lines.append(left_out)
         advice += (_ADVICE[reason] for reason in _ADVICE if any(each.reason is reason for each in findings.left_out))
+        advice += _advice_on_holds(history.current, findings)
     if error:
         lines.append(f"`docker upgrade` has failed. {error}")
         advice.append("Run `docker upgrade` by hand, and read its output.")
@@ -180,6 +190,22 @@ def _lines(
         saved = (note for note in outcome.response.notes if note not in history.warnings)
         lines.append(f"Now {'. '.join((outcome.response.outcome, *saved))}.")
     return lines, advice
+
+
+def _advice_on_holds(current: Deployment, findings: Findings) -> Iterator[str]:
+    """Yield advice if a version that was rolled back keeps the updates from another service, which has the label.
+
+    A new major version of a database fails in each of its releases, so waiting does not help.
+    """
+    held = [each for each in findings.left_out if each.reason is Hindrance.ROLLED_BACK]
+    members = (member for member in current.members if member.on_failure is not OnFailedUpdate.NONE)
+    labelled = {member.service.rpartition("/")[2] for member in members} - {each.service for each in held}
+    for each in held:
+        if waiting := sorted(labelled.intersection(each.part)):
+            yield (
+                f"Name a version of {each.service} that works in the Compose file, unless you expect a fix. "
+                f"Until then, there are no updates of {abridged(waiting, reports.NAMES_MAX)}."
+            )
 
 
 def _sightings(dry_run: UpgradeEnded, told: Report) -> Iterator[str]:

@@ -79,7 +79,7 @@ def test_each_night_with_news_gives_one_text(phone: Phone) -> None:
     site.upgrade(1)
     text = phone.next_text()
     assert text[:2] == [
-        "shop: Running: app 1.1, db latest.",
+        "shop: Rolled back. Running: app 1.1, db latest.",
         "The update of app (1.1 to 1.2) was rolled back, because shop-app-1 has exited with code 1.",
     ]
     assert f"{site.folder}/db went back" in text[2] and text[-1] == "To do: nothing."

@@ -10,7 +10,10 @@ import pytest
 import trio
 from msgspec import structs
 
+from engine.aggregates.decider import Cause
+from engine.aggregates.deployment import ReportUpgrade
 from engine.aggregates.values.labels import SOURCE_LABEL, VERSION_LABEL
+from engine.aggregates.values.upgrade import Findings, Hindrance, LeftOut
 from tests.simulation.lives import CONFIG, image_of
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import COMPOSE, Shop, body_of
@@ -122,8 +125,24 @@ def test_unmarked_data_of_an_independent_service_is_named_before_and_after_a_rol
         await shop.up(replace(CRASHING, version=3))
         await reports(shop)
         await trio.sleep(30)
-        assert "the Compose file is not changed" in message(shop), "it comes before the warnings about mounts"
+        assert "the Compose file is not changed" in message(shop)
+        assert "\nUnmarked data: /library of sonarr" in message(shop)
+        assert message(shop).startswith("shop: Rolled back. ")
         assert "To do: Check the data that was not rolled back" in message(shop)
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("held", "has_advice"), [("db", True), ("app", False)])
+def test_a_held_database_that_blocks_its_application_needs_a_person(tell: Any, held: str, has_advice: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD)
+        findings = Findings(left_out=(LeftOut(service=held, reason=Hindrance.ROLLED_BACK, part=("app", "db")),))
+        command = ReportUpgrade(scope="project/shop", at=1, failure="", findings=findings)
+        await shop.world.lives.engine.store.log.execute(command, cause=Cause(actor="test", correlation="test"))
+        await trio.sleep(30)
+        assert "Not updated: app, db" in message(shop)
+        assert ("To do: Name a version of db that works" in message(shop)) == has_advice
 
     tell(story)
 
