@@ -27,7 +27,8 @@ from engine.aggregates.deployment import AbortRollback, ReportRolledBack
 from engine.aggregates.snapshot import ReportSwapFailed, SnapshotState, SnapshotStatus
 from engine.aggregates.system.daemon import ReportDaemonStopped
 from engine.aggregates.values.container.config import RestartPolicy
-from engine.aggregates.values.ids import HEX_ID
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.ids import HEX_ID, short
 from engine.aggregates.volume import ReportVolumeRemoveFailed, VolumeStatus
 from engine.config.daemon import ConfigError
 from engine.eventlog.salvage import salvage
@@ -112,7 +113,7 @@ def restore(
     if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup."
-    yield from _forgotten_data(root, snapshots, views.volumes, present_views.volumes)
+    yield from _forgotten_data(root, snapshots, views.volumes, present_views.volumes, present)
     yield from _lost_files(root, views.containers, views.images, views.volumes, views.snapshots)
 
 
@@ -153,6 +154,7 @@ def _refuse_losses(newer: str, restarted: str, snapshots: Sequence[SnapshotState
 def _why_held(state: ContainerState, writers: Sequence[str]) -> str:
     names = ["its replacement" if name == state.name else name for name in writers]
     line = f"{state.name} stays stopped, because its data may have been changed by {abridged(names, _NAMES_MAX)}."
+    line += " Start it only if its version can use the data as it is now."
     policy = state.host.restart_policy
     if not has_policy(policy):
         return line
@@ -268,36 +270,55 @@ def _newer_snapshots(snapshots: Snapshots, present: Snapshots) -> list[SnapshotS
 
 
 def _forgotten_data(
-    root: Path, snapshots: Sequence[SnapshotState], volumes: Volumes, present: Volumes
+    root: Path, snapshots: Sequence[SnapshotState], volumes: Volumes, present: Volumes, containers: Containers
 ) -> Iterator[str]:
-    """Yield where the snapshots and volumes are that no list shows any more, because the backup lacks them."""
+    """Yield where the snapshots and volumes are that no list shows any more, because the backup lacks them.
+
+    `present` and `containers` are those of the present log.
+    """
     for state in snapshots:
         for folder in _folders_of(root, state):
             yield f"The snapshot {state.reference} is newer than the backup. Its files stay in {folder}."
     newer = (state.name for state in present if volumes.get(state.name) is None)
     if names := sorted(name for name in newer if exists(root / "volumes" / name)):
         yield (
-            "These volumes are newer than the backup. Their files stay, and `docker volume create NAME` brings one "
-            f"back: {', '.join(names)}"
+            f"These volumes are newer than the backup: {', '.join(names)}. Their files stay. To get one back, create "
+            "it as you did at first: with `docker compose up`, or with `docker volume create` and the same options."
         )
+    for container in containers:
+        yield from (
+            _anonymous_advice(container, point) for point in container.mounts if point.anonymous and point.name in names
+        )
+
+
+def _anonymous_advice(container: ContainerState, point: MountPoint) -> str:
+    return (
+        f"{container.name} has {point.destination} in an anonymous volume. A container that you create again "
+        f"finds its files only with `-v {point.name}:{point.destination}`."
+    )
 
 
 def _lost_files(
     root: Path, containers: Containers, images: Images, volumes: Volumes, snapshots: Snapshots
 ) -> Iterator[str]:
     """Yield advice about the objects of the backup that have been removed since it was made."""
+    blobs = {path.name for path in matching(root, "content/sha256/*")}
+    if lost_ids := [state.image_id for state in images if state.image_id.partition(":")[2] not in blobs]:
+        # First, and by their ids, because a pull moves their tags.
+        names = sorted(name for image_id in lost_ids for name in images.names_of(image_id).tags or (image_id,))
+        short_ids = " ".join(short(image_id.partition(":")[2]) for image_id in lost_ids)
+        yield (
+            f"These images have lost their files: {', '.join(names)}. Pull or build the versions that you need, and "
+            f"when no container has the old ones, run `docker rmi --force {short_ids}`."
+        )
     lost = [state for state in containers if state.run and not exists(root / "rootfs" / state.container_id)]
     if names := sorted(state.name for state in lost):
         yield (
             f"These containers have lost their files: {', '.join(names)}. Replace them with `docker compose up -d "
-            "--force-recreate`, or remove them and create them again."
+            "--force-recreate`, which keeps anonymous volumes, or remove them and create them again."
         )
     for state in lost:
-        for point in (point for point in state.mounts if point.anonymous):
-            yield (
-                f"{state.name} has {point.destination} in an anonymous volume. `--force-recreate` keeps that, but a "
-                f"container that you create again needs `-v {point.name}:{point.destination}`."
-            )
+        yield from (_anonymous_advice(state, point) for point in state.mounts if point.anonymous)
     local = (state.name for state in volumes if state.driver == "local" and not state.options.get("device"))
     if lost_volumes := sorted(name for name in local if not exists(root / "volumes" / name)):
         yield (
@@ -306,10 +327,6 @@ def _lost_files(
         )
     if names := [state.reference for state in snapshots.all_ready() if state.keep and not _folders_of(root, state)]:
         yield f"These snapshots have lost their files; remove them: {', '.join(names)}"
-    blobs = {path.name for path in matching(root, "content/sha256/*")}
-    lost_ids = (state.image_id for state in images if state.image_id.partition(":")[2] not in blobs)
-    if names := sorted(name for image_id in lost_ids for name in images.names_of(image_id).tags or (image_id,)):
-        yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(names)}"
 
 
 async def _record_stop(folder: Path, root: Path, views: Views, held: Sequence[ContainerState]) -> list[str]:

@@ -82,12 +82,16 @@ def test_a_restore_names_newer_data_and_holds_a_container_that_another_image_has
     engine.load_busybox()
     engine.cli("run", "-d", "--name=app", "--restart=always", *SLEEP)
     engine.cli("run", "-d", "--name=same", "-v", "/data", *SLEEP)
+    old_id = engine.out("commit", "same", "old").partition(":")[2]
     volume = engine.json("/containers/same/json")["Mounts"][0]["Name"]
     assert engine.replay("backup", "--keys", str(backup)).returncode == 0
     install_cli_plugins(engine)
     engine.cli("commit", "app", "migrating")
     engine.cli("rm", "-f", "app", "same")
+    engine.cli("rmi", "old")
     engine.cli("undo", "--forget", "same")
+    engine.cli("undo", "--forget", "old")
+    engine.wait_for(lambda: not (engine.data_root / "content/sha256" / old_id).exists())
     engine.cli("run", "--rm", "--name=app", "migrating", "true")
     engine.cli("run", "--rm", "--name=same", "-v", "new:/new", "busybox", "touch", "/new/precious")
     engine.cli("snapshot", "create", "--name=weekly", "new")
@@ -97,11 +101,14 @@ def test_a_restore_names_newer_data_and_holds_a_container_that_another_image_has
     assert (refused.returncode, "does not contain the snapshots new@weekly" in refused.stderr) == (1, True)
     said = run_ishmaeld("restore", "--force", str(backup), *engine.arguments).stdout
     assert re.findall(r"(\w+) stays stopped, because .* by (.*?)\.", said) == [("app", "its replacement")]
-    assert f"needs `-v {volume}:/data`" in said
-    assert "`docker volume create NAME` brings one back: new\n" in said
+    assert f"only with `-v {volume}:/data`" in said
+    assert "newer than the backup: new. Their files stay. To get one back, create it as you did at first" in said
     (folder,) = re.findall(r"The snapshot new@weekly .* stay in (.*)\.", said)
     engine.start()
     assert running(engine) == set()
+    (advice,) = re.findall(r"lost their files: \S+/old:latest\. .* `docker (.*)`", said)
+    engine.cli(*advice.split())
+    assert "old" not in engine.out("images", "--format={{.Repository}}")
     assert list(Path(folder).rglob("precious"))
     engine.cli("volume", "create", "new")
     assert engine.out("run", "--rm", "-v", "new:/new", "busybox", "ls", "/new") == "precious"
