@@ -75,15 +75,16 @@ async def bind_ids(
     """Return the owner of an `idmap` bind, and the user who gets that owner's files.
 
     That is the container's user, if it names one. An image such as `postgres` names none: it starts as root, gives its
-    `VOLUME` to the user who has that folder in the image, and switches to that user.
+    data to the user who owns that folder in the image, or the `VOLUME` around it, and switches to that user.
 
     Raises:
         DriverError: The user is unknown, or the source is missing or is reached through a link.
     """
     owner = await paths.owner(point.source)
-    volumes = {posixpath.normpath(posixpath.join("/", path)) for path in state.config.volumes or {}}
-    if not state.config.user and point.destination in volumes:
-        uid, gid = await identities.owner_in_image(point.destination, rootfs)
+    volumes = (posixpath.normpath(posixpath.join("/", path)) for path in state.config.volumes or {})
+    around = sorted((volume for volume in volumes if point.destination.startswith(f"{volume}/")), reverse=True)
+    for path in () if state.config.user else (point.destination, *around[:1]):
+        uid, gid = await identities.owner_in_image(path, rootfs)
         if uid != 0:
             return id_mappings.BindIds(owner, (uid, gid), maps_root=True)
     user = await identities.resolve(state.config.user, (), rootfs)

@@ -378,8 +378,9 @@ def test_the_owner_of_a_folder_is_the_containers_user(
 
 
 @with_and_without_range
-def test_an_image_that_gives_its_volume_to_its_own_user_leaves_the_owner_on_the_host(
-    engine: Engine, project: Path, userns: tuple[str, ...]
+@pytest.mark.parametrize(("volumes", "data"), [({}, "/data"), ({"/data": {}}, "/data/below")])
+def test_an_image_that_gives_its_data_to_its_own_user_leaves_the_owner_on_the_host(
+    engine: Engine, project: Path, userns: tuple[str, ...], volumes: dict[str, object], data: str
 ) -> None:
     """The entrypoints of postgres, mysql and redis do this as root at each start."""
     layer = io.BytesIO()
@@ -387,22 +388,23 @@ def test_an_image_that_gives_its_volume_to_its_own_user_leaves_the_owner_on_the_
         folder = tarfile.TarInfo("data")
         folder.uid, folder.gid, folder.type, folder.mode = 999, 998, tarfile.DIRTYPE, 0o700
         tar.addfile(folder)
-    entrypoint = "mkdir -p /data/18 && chown -R 999:998 /data && echo prepared && exec sleep 1000"
-    config = {"Cmd": ["sh", "-c", entrypoint], "Env": ["PATH=/bin"], "Volumes": {"/data": {}}}
+    # Like theirs, this `chown` leaves root's group on what root has made.
+    entrypoint = f"mkdir -pm 700 {data}/18 && chown -R 999 {data} && echo prepared && exec sleep 1000"
+    config = {"Cmd": ["sh", "-c", entrypoint], "Env": ["PATH=/bin"], "Volumes": volumes}
     image = image_of(busybox_layer(), layer.getvalue(), compress="gzip", oci=False, **config)
     assert engine.request("POST", "/images/load", image.docker_archive("database:latest"))[0] == 200
-    mount = ("-v", f"{project}:/data:idmap")
+    mount = ("-v", f"{project}:{data}:idmap")
     for name in ("first", "second"):
         engine.cli("create", "--name", name, *userns, *mount, "database")
         for run in (1, 2):
             engine.cli("restart", "-t", "0", name)
             engine.wait_for(lambda name=name, run=run: engine.out("logs", name).count("prepared") == run)
-            engine.cli("exec", "-u", "999:998", name, "sh", "-c", "echo row >> /data/18/rows")
+            engine.cli("exec", "-u", "999:998", name, "sh", "-c", f"echo row >> {data}/18/rows")
         engine.cli("kill", name)
-        assert owners_in(engine, f"/containers/{name}/archive?path=/data/18/rows") == {"rows": (999, 998)}
+        assert owners_in(engine, f"/containers/{name}/archive?path={data}/18/rows") == {"rows": (999, 998)}
     assert (project / "18" / "rows").read_text() == "row\n" * 4
-    assert {owner(path) for path in (project, *project.rglob("*"))} == {(1000, 1001)}
-    assert engine.out("run", "--rm", "-u", "0", *userns, *mount, "database", "stat", "-c", "%u", "/data") == "0"
+    assert [owner(project / path) for path in (".", "18", "18/rows")] == [(1000, 1001), (1000, 65534), (1000, 1001)]
+    assert engine.out("run", "--rm", "-u", "0", *userns, *mount, "database", "stat", "-c", "%u", data) == "0"
 
 
 @with_and_without_range

@@ -12,7 +12,16 @@ from engine.aggregates.container.id_rules import check_ids, check_volume
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.system.id_ranges import IdRangesState, LeaseIdRange, ReleaseIdRange, decide, evolve
 from engine.aggregates.values.container.config import HostConfig
-from engine.aggregates.values.container.id_map import ALL_IDS, IdPool, outside, own_range, pool_of, reverse, with_owner
+from engine.aggregates.values.container.id_map import (
+    ALL_IDS,
+    NOBODY,
+    IdPool,
+    outside,
+    own_range,
+    pool_of,
+    reverse,
+    with_owner,
+)
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import ContainerID
 from engine.lib.errors import Rejected
@@ -98,16 +107,13 @@ def test_only_the_containers_user_maps_to_the_owner_and_no_other_id_maps_to_root
         assert outside(mapping.uids, other) == (None if is_left_out else outside(base.uids, other))
 
 
-@given(owner=IDS | st.just(BASE + 1), user=IDS, has_range=st.booleans())
-def test_a_root_that_switches_to_the_user_writes_with_ids_that_are_not_roots(
-    owner: int, user: int, has_range: bool
-) -> None:
+@given(owner=IDS | st.sampled_from((BASE + 1, NOBODY)), user=IDS | st.just(NOBODY), has_range=st.booleans())
+def test_a_root_that_switches_to_the_user_writes_as_nobody(owner: int, user: int, has_range: bool) -> None:
     assume(user != 0)
     base = own_range(BASE) if has_range else ALL_IDS
     mapping = with_owner(base, (owner, owner), user=(user, user), root=(0, 0), maps_root=True)
-    free_id = outside(base.uids, user)
     assert outside(mapping.uids, user) == owner
-    assert outside(mapping.uids, 0) == (None if free_id == owner else free_id)
+    assert outside(mapping.uids, 0) == (None if owner == NOBODY else NOBODY)
     for ranges in (mapping.uids, reverse(mapping).uids):
         assert all(first.inside + first.size <= second.inside for first, second in pairwise(ranges))
 

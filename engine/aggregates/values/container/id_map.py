@@ -14,6 +14,8 @@ ID_LIMIT = 2**32 - 1
 """All valid ids are below this number, which is -1 as an unsigned 32-bit integer."""
 NO_RANGE = ID_LIMIT - RANGE_SIZE
 """A placeholder for the first id of a container that holds no range. It is in no pool."""
+NOBODY = 65534
+"""The uid and gid with which a container's root writes into a folder that is mapped to another user."""
 
 
 class IdRange(msgspec.Struct, frozen=True, order=True):
@@ -108,18 +110,18 @@ def with_owner(
         owner: The uid and gid of the bind's source on disk.
         user: The uid and gid that get the owner's files.
         root: The uid and gid of the container's root.
-        maps_root: Root writes with the ids on disk that the user leaves free. Otherwise it cannot create files, unless
-            it is the user.
+        maps_root: Root writes as `NOBODY`, which is the same for every container, as with NFS. Otherwise it cannot
+            create files, unless it is the user.
     """
 
     def mapped(ranges: tuple[IdRange, ...], kind: int) -> tuple[IdRange, ...]:
         result = [IdRange(user[kind], owner[kind], 1)]
-        free_id = outside(ranges, user[kind])
-        if maps_root and user[kind] != root[kind] and free_id is not None and free_id != owner[kind]:
-            result.append(IdRange(root[kind], free_id, 1))
+        if maps_root and user[kind] != root[kind] and owner[kind] != NOBODY:
+            result.append(IdRange(root[kind], NOBODY, 1))
+        taken_on_disk = [0, *(id_range.outside for id_range in result)]
         for id_range in ranges:
             offset = id_range.outside - id_range.inside
-            holes = ((hole, hole + 1) for hole in (user[kind], root[kind], owner[kind] - offset, -offset))
+            holes = ((hole, hole + 1) for hole in (user[kind], root[kind], *(each - offset for each in taken_on_disk)))
             spans = _without([(id_range.inside, id_range.inside + id_range.size)], holes)
             result += (IdRange(start, start + offset, end - start) for start, end in spans)
         return tuple(sorted(result))
