@@ -6,6 +6,7 @@ import http.client
 import json
 import secrets
 import socket
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -102,12 +103,16 @@ def test_cpu_time_and_cpus(engine: Engine) -> None:
 
 
 def test_processes_and_oom_score(engine: Engine) -> None:
-    """0 and -1 mean no limit."""
+    """0 and -1 mean the same as no option, as in moby's create route. Under systemd, that is its default limit."""
     run(engine, "box-p", "--pids-limit", "50", "--oom-score-adj", "500")
     assert read(engine, "box-p", "pids", "pids.max", "pids.max") == "50"
     assert engine.out("exec", "box-p", "cat", "/proc/self/oom_score_adj") == "500"
     run(engine, "free", "--pids-limit", "-1")
-    assert read(engine, "free", "pids", "pids.max", "pids.max") == "max"
+    default = "max"
+    if engine.json("/info")["CgroupDriver"] == "systemd":
+        command = ["systemctl", "show", "--value", "-p", "DefaultTasksMax"]
+        default = subprocess.check_output(command, text=True).strip().replace("infinity", "max")
+    assert read(engine, "free", "pids", "pids.max", "pids.max") == default
     assert engine.json("/containers/free/json")["HostConfig"]["PidsLimit"] is None
 
 
