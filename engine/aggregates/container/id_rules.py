@@ -35,6 +35,19 @@ def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, 
         raise Rejected(Reason.INVALID, f"conflicting options: {option} and {conflicts[0]}{hint}")
 
 
+def default_range_warnings(requested: HostConfig, host: HostConfig, mounts: Sequence[MountPoint]) -> Iterator[str]:
+    """Yield a warning for each writable bind without `idmap`, if only the engine's default gives a container a range.
+
+    Such a container's command was usually written for Docker, where root can write to any folder.
+    """
+    if has_own_range(host) and not has_own_range(requested):
+        for point in (point for point in mounts if point.type == "bind" and point.rw and not point.idmap):
+            yield (
+                f"With default-userns-mode, the container can write to {point.source} only as far as everybody can. "
+                f"To give it the owner's rights, add --security-opt idmap={point.destination}."
+            )
+
+
 def _exemption_hint(host: HostConfig) -> str:
     warning = ", but a privileged one is then root on the host" if host.privileged else ""
     return f" (hint: if it is the engine's default, --userns=host exempts a container{warning})"

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.id_rules import default_range_warnings
 from engine.aggregates.container.log_options import LogDriver, split_secrets
 from engine.aggregates.container.merge import merge
 from engine.aggregates.container.rules import RuleFacts
@@ -252,7 +253,9 @@ class CreateOperations:
             created = await self._creator.create(container_id, name, request, options, cause)
         state = store.container(container_id)
         about_data = (*source_warnings(state, store.views), *await self._deployments.data_warnings(state))
-        return replace(created, warnings=(*created.warnings, *about_data, *await self._network_warnings(container_id)))
+        about_ids = default_range_warnings(request.host, state.host, state.mounts)
+        about_networks = await self._network_warnings(container_id)
+        return replace(created, warnings=(*created.warnings, *about_data, *about_ids, *about_networks))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:
         """Warn of user-defined networks that are cut off. The API has no warnings in its answer to a start."""

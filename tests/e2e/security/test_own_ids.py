@@ -134,6 +134,7 @@ def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
         guide.run(engine)
     assert "name=userns" in engine.json("/info")["SecurityOptions"]
     assert "--userns=host exempts" in refusal(engine, "create", "--network=host", "busybox")
+    assert "add --security-opt idmap=/db" in engine.cli("create", "-v", f"{tmp_path}/db:/db", "busybox").stderr
     assert int(shell(engine, "cat /proc/self/uid_map", "--privileged")[1]) >= 1_900_000_000
     assert shell(engine, "cat /proc/self/uid_map", "--userns=host", "--privileged")[1] == "0"
 
