@@ -96,7 +96,7 @@ def endpoints(
     ordered = []
     if domain == DEFAULT_DOMAIN:
         for mirror in policy.mirrors:
-            scheme, _, rest = mirror.rstrip("/").rpartition("://")
+            scheme, _, rest = mirror.rstrip("/").removesuffix("/v2").rpartition("://")
             host = rest.partition("/")[0]
             base = f"{scheme or 'https'}://{rest}"
             verify = not accepts_insecure(host)

@@ -261,12 +261,13 @@ async def test_denied_and_unknown_are_reported_with_dockers_message() -> None:
                 assert (refused.value.kind, refused.value.message) == (ErrorKind.NOT_FOUND, message)
 
 
-async def test_the_hub_is_asked_through_its_mirror_without_its_password() -> None:
+@pytest.mark.parametrize("ending", ["/", "/v2/"])
+async def test_the_hub_is_asked_through_its_mirror_without_its_password(ending: str) -> None:
     def handle(request: Any) -> None:
         answer(request, 200, MANIFEST)
 
     with serving(handle) as mirror:
-        policy = RegistryPolicy(mirrors=("http://127.0.0.1:1", f"http://{mirror.address}/cache/"))
+        policy = RegistryPolicy(mirrors=("http://127.0.0.1:1", f"http://{mirror.address}/cache{ending}"))
         async with impatient(policy) as client:
             await client.manifest(parse("alpine"), AHAB)
     ((path, headers),) = mirror.seen
