@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.values.container.config import LogConfig, Ulimit
@@ -290,7 +291,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def validate(config: DaemonConfig) -> DaemonConfig:
-    """Return the configuration, or raise ConfigError if its values are invalid or inconsistent."""
+    """Return the configuration in its normal form, or raise ConfigError if its values are invalid or inconsistent."""
     if config.log_level.lower() not in LOG_LEVELS:
         raise ConfigError(f"invalid logging level: {config.log_level}")
     if config.log_format not in ("text", "json"):
@@ -335,7 +336,21 @@ def validate(config: DaemonConfig) -> DaemonConfig:
             check_log_options(LogConfig(type=config.log_driver, config=config.log_opts))
     except Rejected as error:
         raise ConfigError(f"failed to set log opts: {error.message}") from error
-    return config
+    return replace(config, insecure_registries=tuple(map(_insecure_registry, config.insecure_registries)))
+
+
+def _insecure_registry(entry: str) -> str:
+    """Return an entry as `host[:port]` or an address range. Source: moby `loadInsecureRegistries`."""
+    scheme, has_scheme, address = entry.rpartition("://")
+    if has_scheme and scheme.lower() not in ("http", "https"):
+        raise ConfigError(f"insecure registry {without_password(entry)} should not contain '://'")
+    if "/" in address:
+        try:
+            ipaddress.ip_network(address, strict=False)
+        except ValueError:
+            problem = "use HOST, HOST:PORT or an address range, without a path or a slash at the end"
+            raise ConfigError(f"insecure registry {without_password(entry)} is not valid: {problem}") from None
+    return address
 
 
 def _validate_restarts(config: DaemonConfig) -> None:

@@ -59,6 +59,11 @@ def test_flags_set_their_fields() -> None:
     assert config.default_address_pools == (AddressPool(base="10.10.0.0/16", size=24),)
 
 
+def test_an_insecure_registry_may_have_a_scheme() -> None:
+    config = load(text='{"insecure-registries": ["http://registry.lan:5000", "HTTPS://harbor", "10.0.0.0/8"]}')
+    assert config.insecure_registries == ("registry.lan:5000", "harbor", "10.0.0.0/8")
+
+
 def test_the_file_sets_the_same_fields_by_its_keys() -> None:
     config = load(
         text="""{"debug": true, "registry-mirrors": ["https://m.example"], "runtimes": {"x": {"path": "/x"}},
@@ -103,6 +108,8 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
         (("--default-runtime", "kata"), "", "specified default runtime 'kata' does not exist"),
         (("-H", "ftp://x"), "", "unsupported proto"),
         (("--registry-mirror", "m.example"), "", "no scheme specified"),
+        (("--insecure-registry", "registry.lan:5000/"), "", "insecure registry registry.lan:5000/ is not valid"),
+        (("--insecure-registry", "tcp://registry.lan"), "", "should not contain '://'"),
         (("--dns", "nowhere"), "", "nowhere is not an ip address"),
         (("--shutdown-timeout", str(2**70)), "", "value out of range"),
         ((), f'{{"history-low-days": {10**400}}}', "value out of range"),
