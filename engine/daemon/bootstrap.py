@@ -166,7 +166,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
                     async with _running_engine(config, id_map, tuple(sock.fileno() for sock in restricted)) as engine:
                         memory.settle()
                         await engine.until_booted()
-                        trio.lowlevel.add_instrument(stalls)
+                        stalls.start()
                         reload = partial(process.reload, engine, initial_config, reread, tls)
                         if await _serve(engine, sockets, restricted, metrics, tls, signals, reload):
                             close_listeners(sockets)

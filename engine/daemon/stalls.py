@@ -29,6 +29,12 @@ class StallReporter(trio.abc.Instrument):
         self._began_at = self._sampled_at = time.monotonic()
         self._cpu_s = time.thread_time()
 
+    def start(self) -> None:
+        """Watch the running loop from now on. The work before, such as the engine's start, counts for no step."""
+        self._began_at = self._sampled_at = time.monotonic()
+        self._cpu_s = time.thread_time()
+        trio.lowlevel.add_instrument(self)
+
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         self._began_at = time.monotonic()
 

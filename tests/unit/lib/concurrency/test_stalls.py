@@ -27,6 +27,22 @@ def test_only_the_busy_step_is_reported(caplog: pytest.LogCaptureFixture) -> Non
     assert ["culprit" in message for message in caplog.messages if MESSAGE in message] == [True]
 
 
+def test_the_work_before_the_start_is_not_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """A slow host needs seconds to start the engine, in many short steps."""
+
+    async def main() -> None:
+        stalls = StallReporter(step_s_max=0.15)
+        until = time.thread_time() + 0.2
+        while time.thread_time() < until:
+            await trio.lowlevel.checkpoint()
+        stalls.start()
+        await trio.sleep(0.1)
+
+    with collector_paused():
+        trio.run(main)
+    assert not [message for message in caplog.messages if MESSAGE in message]
+
+
 def test_a_step_that_waits_in_a_system_call_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     async def blocked() -> None:
         time.sleep(0.2)  # noqa: ASYNC251 - the fault under test
