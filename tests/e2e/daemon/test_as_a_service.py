@@ -311,7 +311,7 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     assert (refused.returncode, done.returncode) == (1, 0), done.stderr
     assert "does not contain the containers late. " in refused.stderr
     assert "have no files: dropped. " in done.stdout
-    assert done.stdout.endswith("build them again: docker.io/library/gone:latest\n")
+    assert "These images have lost their files: docker.io/library/gone:latest. " in done.stdout
     engine.cli("rmi", "gone")
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
     assert "KEY=1" in engine.out("start", "-a", "early")
