@@ -57,6 +57,7 @@ class ContainerPruner:
                     and is_selected_by_name(filters, state.name)
                 ):
                     continue
+                await trio.lowlevel.checkpoint()  # A dry run may not wait for anything else.
                 check = self._store.claims.guard(deleter_of(filters), (ObjectKind.CONTAINER, state.container_id))
                 try:
                     check()

@@ -245,6 +245,7 @@ class VolumeOperations:
                     continue
                 if self._reactor.mounts.placements.is_elsewhere(state.name) and PROTECTED not in filters:
                     continue  # Removing a link would free nothing.
+                await trio.lowlevel.checkpoint()  # A dry run may not wait for anything else.
                 is_kept = keeping.keeps_files(keeping.volume(await self._retention.terms_for(cause, key), state))
                 size = 0 if is_kept else await self._sizes.volume(VolumeName(state.name))
                 try:
