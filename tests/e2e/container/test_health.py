@@ -53,7 +53,9 @@ def test_the_results_of_probes_outlast_a_restart_of_the_container(engine: Engine
     engine.wait_for(lambda: health(engine, "healed")["Status"] == "unhealthy")
     engine.cli("restart", "-t", "0", "healed")
     seen = health(engine, "healed")
-    assert (seen["Status"], seen["FailingStreak"], seen["Log"][-1]["Output"]) == ("starting", 0, "refused\n")
+    assert (seen["Status"], seen["FailingStreak"]) == ("starting", 0)
+    # As in dockerd, a probe that was running when the container was killed may have added its own failure.
+    assert "refused\n" in [result["Output"] for result in seen["Log"]]
     engine.cli("rm", "-f", "healed")
 
 
