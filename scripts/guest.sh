@@ -11,9 +11,10 @@ project=$PWD
 
 pack=$(mktemp -d)
 trap 'rm -rf "$pack"' EXIT
-# Without the programs that check the code, and those for other tests.
-unused=(--exclude=./.git --exclude='./.*_cache' --exclude='./.tools/[!.]*' --exclude=./dist --exclude=./.venv/bin/ruff
-  --exclude='mypy*' --exclude='*mypyc*' --exclude=site-packages/pip)
+# Without what other trials write, which may run meanwhile. The programs that check the code or build the site are left
+# out too, because they are half of the files.
+unused=(--exclude=./build --exclude=./dist --exclude=./tests/output --exclude=./.venv/bin/ruff --exclude='mypy*'
+  --exclude='*mypyc*' --exclude=site-packages/{pip,babel,grpc_tools,material,mkdocs})
 
 # The guest borrows this machine's programs, and its interpreter, because it may have another version of Python.
 pack_for_amd64() {
@@ -22,7 +23,7 @@ pack_for_amd64() {
   cp .tools/usr/libexec/docker/cli-plugins/docker-compose .tools/usr/sbin/runc "$pack"
   # Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
   env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
-  tar -cf "$pack/project.tar" "${unused[@]}" .
+  tar -cf "$pack/project.tar" "${unused[@]}" ./* ./.venv
   python=$(realpath .venv/bin/python)
   prefix=$(.venv/bin/python -c 'import sys; print(sys.base_prefix)')
   library=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
@@ -43,7 +44,7 @@ pack_for_arm64() {
   fi
   PYENV_VERSION=3.13 python3.13 -m compileall -q engine replay tests scripts "$libraries" >/dev/null ||
     echo "no python3.13 has compiled the project, so the guest will" >&2
-  tar -cf "$pack/project.tar" "${unused[@]}" --exclude=./build --exclude=./.tools --exclude=./.venv/lib .
+  tar -cf "$pack/project.tar" "${unused[@]}" --exclude=./.venv/lib ./* ./.venv
   tar -rf "$pack/project.tar" "${unused[@]}" -C build/arm64 ./.venv
   ln -s /usr/bin/tini-static "$pack/docker-init"
 }
