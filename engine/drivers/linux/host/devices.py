@@ -19,8 +19,8 @@ from engine.lib.errors import DriverError, ErrorKind
 
 SKIPPED = frozenset({"pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev", "hugepages"})
 """Entries of /dev that are not devices of the host. Source: opencontainers/runc libcontainer/devices."""
-SKIPPED_NODES = frozenset({"console", "ptmx", "tty", "null", "zero", "full", "random", "urandom"})
-"""Every container has these itself."""
+SKIPPED_NODES = frozenset({"console", "ptmx"})
+"""A container has its own terminals."""
 SPECIFICATION_BYTES_MAX = 4 << 20
 
 
