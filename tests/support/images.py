@@ -167,7 +167,7 @@ def busybox_layer() -> bytes:
         applets = subprocess.run([BUSYBOX, "--list"], capture_output=True, text=True, check=True).stdout.split()
         for applet in applets:
             if applet != "busybox":
-                add(tar, "bin/" + applet, kind=tarfile.SYMTYPE, link="busybox")
+                add(tar, "bin/" + applet, mode=0o777, kind=tarfile.SYMTYPE, link="busybox")
         add(tar, "etc/passwd", b"root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n")
         add(tar, "etc/group", b"root:x:0:\nnogroup:x:65534:\n")
     return out.getvalue()
