@@ -242,7 +242,7 @@ def test_inspect_shows_every_option(engine: Engine) -> None:
     assert engine.out("inspect", "-f", "{{json .Config.Cmd}}", "seen") == '["true"]'
     assert int(engine.out("inspect", "-s", "-f", "{{.SizeRootFs}}", "seen")) > 1_000_000
     unknown = engine.cli("inspect", "nothing-like-it", check=False)
-    assert "No such object: nothing-like-it" in unknown.stderr
+    assert "no such object: nothing-like-it" in unknown.stderr.lower()  # The CLI has used lower case since version 29.
 
 
 @pytest.mark.parametrize(
