@@ -37,7 +37,11 @@ def test_a_seccomp_profile_from_a_file_is_enforced(engine: Engine, tmp_path: Pat
     ("profile", "message"),
     [
         ("{", "decoding seccomp profile failed"),
-        ('{"defaultAction": "SCMP_ACT_NONSENSE"}', "SCMP_ACT_NONSENSE"),
+        pytest.param(  # runc refuses it too, but gets it in a config.json, which the tests check against the schema.
+            '{"defaultAction": "SCMP_ACT_NONSENSE"}',
+            "SCMP_ACT_NONSENSE",
+            marks=pytest.mark.native_runtime("a check of seccomp actions in the engine"),
+        ),
         ('{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"name": "x", "names": ["y"], "action": "A"}]}', "'names'"),
         (
             '{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir"], "action": "SCMP_ACT_NOTIFY"}]}',

@@ -19,6 +19,7 @@ from engine.lib.errors import DriverError
 from engine.lib.removal import remove_tree
 from tests.support.engine import Engine
 from tests.support.security.escapes import repeating
+from tests.support.servers import recording_runc
 
 pytestmark = pytest.mark.root
 SECRET = b"a secret of the host"
@@ -79,10 +80,14 @@ def test_a_copy_follows_no_link_of_proc(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_the_stdin_of_a_container_is_not_the_hosts_null_device(engine: Engine) -> None:
-    script = "readlink /proc/self/fd/0; cat /dev/stdin; chmod 666 /proc/self/fd/0 2>/dev/null || echo refused"
-    assert engine.out("run", "--rm", "busybox", "sh", "-ec", script).split() == ["/dev/null", "refused"]
+    """The native runtime opens it on a read-only mount, and runc opens the container's own node."""
+    script = "readlink /proc/self/fd/0; cat /dev/stdin; chmod 666 /dev/stdin 2>/dev/null || echo refused"
+    script += "; [ ! /dev/stdin -ef /dev/null ] || echo own"
+    expected = ["/dev/null", "own" if recording_runc.IS_DEFAULT_RUNTIME else "refused"]
+    assert engine.out("run", "--rm", "busybox", "sh", "-ec", script).split() == expected
 
 
+@pytest.mark.runc_since("1.2")
 def test_a_volume_of_an_image_cannot_cover_the_root(engine: Engine) -> None:
     engine.cli("run", "--name", "maker", "busybox", "ln", "-s", "/", "/x")
     image = engine.out("commit", "-c", "VOLUME /x", "maker")

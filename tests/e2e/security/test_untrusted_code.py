@@ -21,6 +21,7 @@ from tests.support.security.user_namespaces import copy_of_etc
 pytestmark = pytest.mark.root
 
 
+@pytest.mark.native_runtime("user namespaces")
 def test_the_guide_and_an_undo_of_its_container(tmp_path: Path) -> None:
     """In one Compose file."""
     etc = copy_of_etc(tmp_path / "etc", subuid="", subgid="")

@@ -74,6 +74,7 @@ def test_files_belong_to_the_containers_root(engine: Engine) -> None:
     assert engine.out("diff", "files").split() == ["A", "/scratch", "A", "/vol"]
 
 
+@pytest.mark.native_runtime("user namespaces")
 def test_files_of_the_hosts_root_are_inaccessible_to_the_containers_root(engine: Engine, tmp_path: Path) -> None:
     """A bind keeps the host's owners. The container's root cannot read files that only the host's root may
     read."""
