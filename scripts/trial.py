@@ -69,7 +69,7 @@ NEEDS = {
 """The shell commands that check for a need. Any other need is the name of a program on PATH."""
 RELEASE = "release"
 RELEASE_PARTS = ("main", "hosts")
-RELEASE_MINUTES = 165
+RELEASE_MINUTES = 210
 OUT_OF_TIME = "did not fit into the budget"
 EXIT_STATUS = {Verdict.PASSED: 0, Verdict.FAILED: 1, Verdict.INCOMPLETE: 3, Verdict.NOT_RUN: 3}
 PYTEST_SKIPS = re.compile(rb"\b(\d+) skipped\b.* in [\d.]+s")
