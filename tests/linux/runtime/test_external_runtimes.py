@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.drivers.interfaces.runtime import Stdio
 from engine.drivers.linux.host import apparmor
+from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S
 from tests.support.containers import RuntimeFixture, logged
@@ -136,6 +138,17 @@ async def test_a_restart_waits_until_the_last_run_is_deleted(port: RuntimeFixtur
     launch = port.launch("echo", "ahoy", runtime=str(slow))
     await port.run(launch)
     assert await port.run(replace(launch, run=2)) == (0, "ahoy\nahoy\n")
+
+
+async def test_a_container_starts_again_after_its_supervisor_was_killed(port: RuntimeFixture, binary: str) -> None:
+    """The runtime still has the state of the lost run, and refuses a second container with its id."""
+    launch = port.launch("sleep", "60", runtime=binary)
+    await port.runtime.start(launch)
+    os.kill((await port.runtime._connection.request(HELLO, {}))["pid"], signal.SIGKILL)
+    assert (await port.exit_of(launch)).lost
+    await port.runtime.forget(launch.container_id, launch.run)
+    pid = await port.runtime.start(replace(launch, run=2))
+    assert launch.container_id in Path(f"/proc/{pid}/cgroup").read_text()
 
 
 async def test_the_environment_of_an_exec_does_not_stay_on_disk(port: RuntimeFixture, binary: str) -> None:

@@ -68,6 +68,8 @@ class ExternalRuns:
             except OSError as error:
                 self._table.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
 
+        if container_id not in self._cleaning and os.path.isdir(bundle.path):  # left by a supervisor that was killed
+            self.clean(bundle)
         if container_id in self._cleaning:  # `delete --force` would kill the new run
             self._table.enter(process)
             self._cleaning[container_id] = begin
