@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import json
+import math
 import re
 from collections.abc import Iterator, Sequence
 from functools import cache
@@ -164,7 +165,7 @@ class OldPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     what: str
     before: float
     match: tuple[Match, ...]
-    program: Literal["dockerd", "runc"] = "dockerd"
+    program: Literal["dockerd", "containerd", "runc"] = "dockerd"
 
 
 class DifferenceList(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -178,9 +179,9 @@ class DifferenceList(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     old_peer: tuple[OldPeer, ...] = ()
 
     def matches(self, versions: dict[str, float]) -> list[Match]:
-        """Return what is accepted with these versions of dockerd and runc."""
+        """Return what is accepted with these versions of the peer's programs. Others count as current."""
         rows = [row for table in self.accepted.values() for row in table]
-        changes = [change for change in self.old_peer if versions[change.program] < change.before]
+        changes = [change for change in self.old_peer if versions.get(change.program, math.inf) < change.before]
         return [match for entry in (*rows, *changes) for match in entry.match]
 
 

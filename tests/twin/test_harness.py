@@ -72,7 +72,7 @@ def test_the_bytes_between_messages_are_observed() -> None:
 
 
 def test_every_injected_fault_is_reported() -> None:
-    matches = difference_list().matches({"dockerd": 0, "runc": 0})
+    matches = difference_list().matches({"dockerd": 0, "containerd": 0, "runc": 0})
     for match in matches:
         fault = match.fault
         assert re.fullmatch(match.at, fault.at), f"{fault} is at another place than its pattern"

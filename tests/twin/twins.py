@@ -79,7 +79,8 @@ class Twins:
         self._pool = pool
         self.peer_version = major_version(docker.program)
         self.api_version: str = min(self.both(lambda daemon: daemon.json("/version")["ApiVersion"]))
-        self._matches = difference_list().matches({"dockerd": self.peer_version, "runc": _runc_version(docker)})
+        helpers = {name: _component_version(docker, name) for name in ("containerd", "runc")}
+        self._matches = difference_list().matches({"dockerd": self.peer_version, **helpers})
         self._images = {image["Id"] for daemon in (docker, ishmael) for image in daemon.json("/images/json")}
         self._cleared_at = time.time()
         self.counts: Counter[str] = Counter()
@@ -201,10 +202,10 @@ def major_version(program: str) -> int:
     return int(version_of(program).partition(".")[0])
 
 
-def _runc_version(docker: Dockerd) -> float:
-    """Return the major and minor version of the runc that dockerd uses."""
-    (version,) = (part["Version"] for part in docker.json("/version")["Components"] if part["Name"] == "runc")
-    return float(".".join(version.split(".")[:2]))
+def _component_version(docker: Dockerd, name: str) -> float:
+    """Return the major and minor version of a program that dockerd uses, such as runc."""
+    (version,) = (part["Version"] for part in docker.json("/version")["Components"] if part["Name"] == name)
+    return float(".".join(version.removeprefix("v").split(".")[:2]))
 
 
 def find_peer() -> str:
