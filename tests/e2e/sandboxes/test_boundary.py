@@ -72,6 +72,8 @@ def load_image_with_nodes(engine: Engine, *nodes: tuple[str, bytes, str]) -> Non
 
 def test_device_nodes_of_an_image_do_not_open_even_with_a_device_rule(engine: Engine) -> None:
     """Neither in the root nor in a volume. A `--device` still works."""
+    if os.statvfs(engine.root).f_flag & os.ST_NODEV:
+        pytest.skip("no device opens in the temporary folder, so a refusal would prove nothing: set TMPDIR")
     load_image_with_nodes(engine, ("zero", tarfile.CHRTYPE, "1:5"), ("data/zero", tarfile.CHRTYPE, "1:5"))
     options = ("--device-cgroup-rule=c 1:5 rwm", "--device=/dev/zero:/dev/given", "--volume=/data")
     script = """
