@@ -185,10 +185,22 @@ def test_a_malformed_bind(machine: ApiMachine) -> None:
         machine.create("xa", {"HostConfig": {"Binds": [bind]}})
 
 
-def test_the_events_of_an_exec_that_cannot_start(machine: ApiMachine) -> None:
+@pytest.mark.parametrize(("detach", "tty"), [(False, False), (False, True), (True, False), (True, True)])
+def test_the_errors_and_events_of_an_exec_that_cannot_start(machine: ApiMachine, detach: bool, tty: bool) -> None:
     machine.create("xa", {})
     machine.start("xa")
-    machine.exec("xa", {"Cmd": ["nosuch"]})
+    for mistake in ({"Cmd": ["nosuch"]}, {"Cmd": ["/etc"]}, {"WorkingDir": "/nosuch"}):
+        machine.exec("xa", {"Cmd": ["true"], "Tty": tty} | mistake, detach)
+
+
+def test_a_commit_adds_no_layer_after_a_file_was_only_read(twins: Twins) -> None:
+    machine = ApiMachine(twins)
+    machine.create("xa", {})
+    machine.start("xa")
+    machine.copy_out("xa", "GET", "/etc/passwd")
+    machine.commit("xa", "committed", None)
+    engine = twins.ishmael
+    assert engine.json("/images/committed/json")["RootFS"] == engine.json("/images/busybox/json")["RootFS"]
 
 
 def test_a_tmpfs_that_is_requested_in_both_ways(machine: ApiMachine) -> None:
