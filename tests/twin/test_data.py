@@ -35,6 +35,15 @@ def test_an_inherited_volume(twins: Twins, field: str, is_started: bool) -> None
     assert not machine.has_diverged
 
 
+def test_a_volume_that_is_both_inherited_and_mounted_by_name_stays_in_use(twins: Twins) -> None:
+    machine = DataMachine(twins)
+    machine.run([("Volumes", None)], is_removed=False)
+    machine.run([("Mounts", 0), ("VolumesFrom", 0)], is_removed=False)
+    machine.remove(1, volumes=False)
+    machine.remove_volume(0)
+    assert len(twins.ishmael.json("/volumes")["Volumes"]) == 1
+
+
 def test_a_prune_of_a_volume_with_options(twins: Twins) -> None:
     machine = DataMachine(twins)
     machine.create_volume("", {"type": "tmpfs", "device": "tmpfs"})

@@ -65,6 +65,17 @@ class DataMachine(RequestMachine):
                 host[field].append(self._container(age or 0))
         self._change("create", "POST", "/containers/create", body, name=name)
         self._containers.append(name)
+        if self._repeats_an_inherited_mount(host):
+            self.twins.history[-1] += "  # repeats an inherited mount"
+
+    def _repeats_an_inherited_mount(self, host: dict[str, Any]) -> bool:
+        """Return whether a container names an anonymous volume for the path at which it also inherits that volume."""
+        named = {*host["Binds"], *(f"{mount['Source']}:{mount['Target']}" for mount in host["Mounts"])}
+        named = {mount for mount in named if not mount.startswith("va:")}
+        docker = self.twins.docker
+        sources = [self.response(docker, "GET", f"/containers/{name}/json") for name in host["VolumesFrom"]]
+        inherited = [each["body"]["Mounts"] for each in sources if each["status"] == 200]
+        return any(f"{mount.get('Name')}:{path}" in named for mounts in inherited for path, mount in mounts.items())
 
     @step(age=AGE)
     def start(self, age: int) -> None:
