@@ -304,7 +304,18 @@ class ApiMachine(RequestMachine):
 
     @step(name=CONTAINER, image=one_of(*requests.IMAGES, None), changes=requests.COMMIT_CHANGES)
     def commit(self, name: str, image: str | None, changes: str | None) -> None:
-        self.change("commit", "POST", "/commit", container=name, repo=image, changes=changes, comment="why")
+        """Commit a container, and compare whether that has added a layer."""
+        responses = self.change("commit", "POST", "/commit", container=name, repo=image, changes=changes, comment="why")
+        if all(each["status"] < 400 for each in responses):
+            daemons = (self.twins.docker, self.twins.ishmael)
+            ids = {daemon: each["body"]["Id"] for daemon, each in zip(daemons, responses, strict=True)}
+
+            def observe(daemon: Daemon) -> dict[str, Any]:
+                images = (daemon.json(f"/containers/{name}/json")["Image"], ids[daemon])
+                before, after = (len(daemon.json(f"/images/{each}/json")["RootFS"]["Layers"]) for each in images)
+                return {"added layers": after - before, "has changes": bool(daemon.json(f"/containers/{name}/changes"))}
+
+            self.twins.compare("commit", *self.twins.both(observe))
 
     @step(source=one_of("busybox", *requests.IMAGES), name=one_of(*requests.IMAGES, "UPPER"))
     def tag(self, source: str, name: str) -> None:

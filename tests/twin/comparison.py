@@ -69,8 +69,11 @@ class RequestMachine(TwinMachine):
         aspect = "status" if failures == 1 else "error_status" if messages[0] == messages[1] else "error"
         self.twins.compare(f"{topic}.{aspect}", *lines)
 
-    def change(self, topic: str, method: str, path: str, body: object = None, /, **query: object) -> None:
-        """Send a request that may change something. Compare the responses, the states at rest, and the events."""
+    def change(self, topic: str, method: str, path: str, body: object = None, /, **query: object) -> tuple[Any, Any]:
+        """Send a request that may change something, and return the responses.
+
+        The responses, the states at rest and the events are compared.
+        """
         since = time.time()
         responses = self.exchange(method, path, body, **query)
         self.compare(topic, *responses)
@@ -78,6 +81,7 @@ class RequestMachine(TwinMachine):
             self.twins.history[-1] += "  # failed"
         self.compare_states()
         self.compare_events(topic if responses[0]["status"] < 400 else f"failed_{topic}", since)
+        return responses
 
     def exchange(self, method: str, path: str, body: object = None, /, **query: object) -> tuple[Any, Any]:
         """Send a request, wait until both daemons are at rest, and check that nothing is lost. Return the responses.
