@@ -54,7 +54,6 @@ from engine.planning.rollback.members import (
     adopted,
     data_of,
     last_state,
-    member_of,
     members_of,
     revised,
     with_hook_outcome,
@@ -148,7 +147,7 @@ class DeploymentHistory:
         if state.host.auto_remove or is_one_off(labels) or labels.keys() & {TASK_LABEL, *ORCHESTRATOR_LABELS}:
             return False
         has_label = on_failed_update(labels) is not OnFailedUpdate.NONE
-        if has_label or views.deployments.get(state.scope) or member_of(state, views).marked:
+        if has_label or views.deployments.get(state.scope) or marked_sources(state, views):
             return True
         is_service = bool(project_of(labels) or state.config.healthcheck or views.kept.of_scope(state.scope))
         return is_service and self._settings.config.undo.enabled

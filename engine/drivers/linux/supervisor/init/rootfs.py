@@ -598,8 +598,10 @@ def _locate_device(root_fd: int, path: str, uids: Uids) -> tuple[int, str]:
     directory, name = os.path.split(path)
     parent = _open_device_directory(root_fd, os.fsencode(directory or "/"), uids)
     link = os.fsdecode(_read_link(parent, os.fsencode(name)))
+    if not link:
+        return parent, name
     target_directory, target_name = os.path.split(os.path.normpath(os.path.join(directory, link)))
-    if not link or target_directory != "/dev":
+    if target_directory != "/dev":
         return parent, name
     os.close(parent)
     return _open_device_directory(root_fd, b"/dev", uids), target_name
