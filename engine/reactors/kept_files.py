@@ -29,6 +29,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.storage import DiskSpace
+from engine.eventlog.pump import log_grows
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.backoff import Backoff
 from engine.lib.concurrency.bulkhead import run_forever
@@ -77,7 +78,6 @@ class KeptFileReactor:
         self._storage = storage
         self._images = images
         self._kept = store.views.kept
-        self._changed = Notifier()
         self._discard_requested = Notifier()
         self.files_lock = trio.Lock()
         self.cancel_scope = trio.CancelScope()
@@ -89,12 +89,10 @@ class KeptFileReactor:
                 run_forever(nursery, "sizes of kept files", self._measure_forever)
                 run_forever(nursery, "discards of kept files", self._discard_forever)
                 task_status.started()
-                await follow_log(self._store, NAME, after, KEPT.name, handle=self._handle)
+                await follow_log(self._store, NAME, after, KeptDiscardRequested.NAME, handle=self._handle)
 
     def _handle(self, recorded: Recorded) -> None:
-        self._changed.notify()
-        if isinstance(recorded.event, KeptDiscardRequested):
-            self._discard_requested.notify()
+        self._discard_requested.notify()
 
     async def disk(self, folder: DataFolder) -> DiskSpace:
         """Return the space of a folder's file system. Raises DriverError, also if its disk is missing."""
@@ -208,9 +206,8 @@ class KeptFileReactor:
 
     async def _measure_forever(self) -> None:
         while True:
-            changed = self._changed.next
             if not self._unmeasured():
-                await changed.wait()
+                await log_grows(self._store.pump, self._store.pump.position, KEPT.name)
             await trio.sleep(MEASURE_DELAY_S)
             await log_failure(self._measure, "cannot measure kept files")
 

@@ -117,7 +117,8 @@ class RollbackReadiness:
                 present = views.containers.of_scope(scope)
                 if history and not history.rollback and history.current.consists_of(s.container_id for s in present):
                     self._answers[scope] = await self._answer(history, users)
-            await log_grows(self._store.pump, position, CONTAINER.name, DEPLOYMENT.name, KEPT.name, SNAPSHOT.name)
+            other_topics = (CONTAINER.name, KEPT.name, SNAPSHOT.name) if views.deployments else ()
+            await log_grows(self._store.pump, position, DEPLOYMENT.name, *other_topics)
 
     async def _answer(self, history: HistoryState, users: Sequence[tuple[ContainerState, Data]]) -> _Answer:
         views = self._store.views

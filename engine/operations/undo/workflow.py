@@ -25,10 +25,10 @@ from engine.aggregates.kept import (
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.volume import VolumeStatus
+from engine.eventlog.pump import log_grows
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
-from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import Rejected
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.deployments.history import DeploymentHistory
@@ -76,7 +76,6 @@ class UndoWorkflow:
         if settings.config.disk.keep_free and not self._config.min_free:
             self._config = replace(self._config, min_free="0%")  # `SpaceReclaimer` deletes other things first.
         self._kept = store.views.kept
-        self._changed = Notifier()
         self.cancel_scope = trio.CancelScope()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -88,10 +87,10 @@ class UndoWorkflow:
                     self._start_restore(tasks, requester)
                 run_forever(nursery, "limits of undo", self._apply_limits_forever)
                 task_status.started()
-                await follow_log(self._store, NAME, after, KEPT.name, handle=partial(self._handle, tasks))
+                handle = partial(self._handle, tasks)
+                await follow_log(self._store, NAME, after, KeptRestoreRequested.NAME, handle=handle)
 
     def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
-        self._changed.notify()
         if isinstance(recorded.event, KeptRestoreRequested):
             self._start_restore(tasks, recorded.event.by)
 
@@ -167,7 +166,7 @@ class UndoWorkflow:
         applied: object = None
         while True:
             while not self._kept:
-                await self._changed.next.wait()
+                await log_grows(self._store.pump, self._store.pump.position, KEPT.name)
             await self._watch.next_reading()
             disks = await self._files.disks()
             shortage = [reason for disk in disks.values() for reason in limits.shortage_of(self._config, disk)]

@@ -18,7 +18,7 @@ from tests.support.servers import recording_runc
 from tests.support.servers.counting_engine import CountingEngine
 
 pytestmark = pytest.mark.root
-FUNCTION_CALLS_MAX = 15_800 if recording_runc.IS_DEFAULT_RUNTIME else 14_000
+FUNCTION_CALLS_MAX = 15_800 if recording_runc.IS_DEFAULT_RUNTIME else 13_750
 """A tenth above the counts with runc and with the native runtime."""
 SYSTEM_CALLS_MAX = 370
 WAITING_CALLS = ("futex", "epoll_wait", "epoll_pwait", "recvfrom", "clock_gettime", "restart_syscall")
