@@ -274,6 +274,14 @@ def test_a_field_that_is_newer_than_the_client(machine: ApiMachine) -> None:
     machine.update("xa", {"PidsLimit": 50})
 
 
+def test_the_events_of_signals_to_a_paused_container(machine: ApiMachine) -> None:
+    machine.create("xa", {"HostConfig": {"Init": True}})
+    for signal in ("KILL", "TERM"):
+        machine.start("xa")
+        machine.pause("xa")
+        machine.kill("xa", signal)
+
+
 def test_the_health_after_a_pause(twins: Twins) -> None:
     machine = ApiMachine(twins)
     machine.create("xc", {"Healthcheck": {"Test": ["CMD", "true"], "Interval": 3600 * 10**9}, "HostConfig": {}})
@@ -323,12 +331,15 @@ def test_repeated_requests(machine: ApiMachine) -> None:
 
 
 @trial
-def test_every_request_twice(twins: Twins) -> None:
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_every_request_twice(twins: Twins, is_paused: bool) -> None:
     for request in ON_CONTAINER:
         machine = ApiMachine(twins)
         machine.create_network("na", {})
         machine.create("xa", {"HostConfig": MOUNTS["volume"]})
         machine.start("xa")
+        if is_paused:
+            machine.pause("xa")
         machine.times = 2
         machine.send_to("xa", request)
     assert not twins.unlisted

@@ -25,6 +25,7 @@ from engine.aggregates.image import image, transfer
 from engine.aggregates.network import network
 from engine.aggregates.swarm import membership
 from engine.aggregates.system import conditions, daemon, drift, prune
+from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.image.reference import familiar, familiar_name
 
 CURSORS_PER_EVENT = 1024
@@ -137,6 +138,7 @@ class ContainerSubject(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         networks: The ids of the networks that it is on now.
         volumes: (name, driver, destination, is writable) of each mounted volume.
+        first_signal: The first signal that was sent since its last pause; 0 if there was none.
     """
 
     name: str
@@ -148,6 +150,7 @@ class ContainerSubject(msgspec.Struct, frozen=True, kw_only=True):
     health: str = ""
     restarting: bool = False
     ran_out_of_memory: bool = False
+    first_signal: int = 0
 
     def attributes(self, **extra: str) -> _Labelled:
         image = {"image": self.image} if self.image else {}
@@ -235,7 +238,12 @@ class EventTranslator:
             case container.ContainerStopped() as event:
                 return replace(before, restarting=event.restart), [("container", "stop", key, before.attributes())]
             case container.ContainerStopRequested(signal=signal) | container.ContainerKillRequested(signal=signal):
-                return before, [("container", "kill", key, before.attributes(signal=str(signal)))]
+                signalled = replace(before, first_signal=before.first_signal or signal)
+                return signalled, [("container", "kill", key, before.attributes(signal=str(signal)))]
+            case container.ContainerPaused():
+                return replace(before, first_signal=0), [("container", "pause", key, before.attributes())]
+            case container.ContainerUnpaused() if before.first_signal == SIGKILL:
+                return before, []  # It is thawed only so that it can die, which dockerd does not report.
             case event:
                 action = _CONTAINER_ACTIONS.get(type(event))
                 return before, [("container", action, key, before.attributes())] if action else []
@@ -428,7 +436,6 @@ _PLUGIN_ACTIONS: Mapping[type[Event], str] = {
 }
 _CONTAINER_ACTIONS: Mapping[type[Event], str] = {
     container.ContainerCheckpointed: "checkpoint",
-    container.ContainerPaused: "pause",
     container.ContainerUnpaused: "unpause",
     container.ContainerUpdated: "update",
     container.ContainerUpdateFailed: "update",
@@ -447,6 +454,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
             container.ContainerStartFailed,
             container.ContainerStopRequested,
             container.ContainerKillRequested,
+            container.ContainerPaused,
             container.ContainerOutOfMemory,
             container.ContainerExited,
             container.ContainerStopped,
