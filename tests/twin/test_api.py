@@ -150,6 +150,24 @@ def test_an_update_is_checked_before_its_container_is_looked_up(machine: ApiMach
     machine.update("xa", {"Memory": 1024})
 
 
+@pytest.mark.parametrize(
+    ("limits", "update"),
+    [
+        ({}, {"MemorySwap": 256 << 20}),
+        ({"Memory": 64 << 20}, {"MemorySwap": 16 << 20}),
+        ({"Memory": 32 << 20}, {"MemoryReservation": 48 << 20}),
+    ],
+)
+def test_a_start_is_refused_until_the_updated_limits_fit_together(
+    machine: ApiMachine, limits: dict[str, int], update: dict[str, int]
+) -> None:
+    machine.create("xa", {"HostConfig": limits})
+    machine.update("xa", update)
+    machine.start("xa")
+    machine.update("xa", {"Memory": 128 << 20, "MemorySwap": 256 << 20})
+    machine.start("xa")
+
+
 def test_a_refused_attach_is_answered_in_text(machine: ApiMachine) -> None:
     machine.attach("xa", stdout=True, stderr=True)
 

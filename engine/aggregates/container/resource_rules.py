@@ -136,6 +136,18 @@ def with_device_changes(merged: Resources, before: Resources, update: Resources)
     return replace(merged, **lists)
 
 
+def check_memory_limits(limits: Resources) -> None:
+    """Check before a start that the limits on memory fit together. Source: moby daemon/start.go ContainerStart.
+
+    An update is checked without the limits that it leaves alone, so `docker update --memory-swap` can break that.
+
+    Raises:
+        Rejected: INVALID if they contradict each other.
+    """
+    _check_swap(limits)
+    _check_reservation(limits)
+
+
 def update_conflict(current: Resources, update: Resources) -> str:
     """Why these limits cannot be applied to the container's existing ones, or "". Source: moby UpdateContainer."""
     for contradicts, message in (
@@ -189,10 +201,8 @@ def _memory(admission: Admission[Any]) -> None:
             memory_swap=-1,
         )
     host = admission.resources
-    if host.memory > 0 and 0 < host.memory_swap < host.memory:
-        _invalid("Minimum memoryswap limit should be larger than memory limit, see usage")
-    if host.memory == 0 and host.memory_swap > 0 and not admission.update:
-        _invalid("You should always set the Memory limit when using Memoryswap limit, see usage")
+    if host.memory or not admission.update:
+        _check_swap(host)
     if host.memory_swappiness is not None and admission.lacks("swappiness"):
         admission.drop(
             "Your kernel does not support memory swappiness capabilities or the cgroup is not mounted. "
@@ -208,10 +218,20 @@ def _memory(admission: Admission[Any]) -> None:
             "Limitation discarded.",
             memory_reservation=0,
         )
-    reservation = admission.resources.memory_reservation
-    if 0 < reservation < MEMORY_MIN:
+    _check_reservation(admission.resources)
+
+
+def _check_swap(limits: Resources) -> None:
+    if 0 < limits.memory_swap < limits.memory:
+        _invalid("Minimum memoryswap limit should be larger than memory limit, see usage")
+    if limits.memory == 0 and limits.memory_swap > 0:
+        _invalid("You should always set the Memory limit when using Memoryswap limit, see usage")
+
+
+def _check_reservation(limits: Resources) -> None:
+    if 0 < limits.memory_reservation < MEMORY_MIN:
         _invalid("Minimum memory reservation allowed is 6MB")
-    if 0 < host.memory < reservation:
+    if 0 < limits.memory < limits.memory_reservation:
         _invalid("Minimum memory limit can not be less than memory reservation limit, see usage")
 
 

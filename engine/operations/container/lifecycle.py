@@ -16,6 +16,7 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import STARTABLE, Status
+from engine.aggregates.container.resource_rules import check_memory_limits
 from engine.aggregates.container.shared_namespaces import check_namespace_owner, namespace_owners
 from engine.aggregates.container.state import ContainerState, stop_deadline
 from engine.aggregates.decider import Cause
@@ -83,10 +84,13 @@ class ContainerOperations:
         """Start a container, and wait for the outcome.
 
         Raises:
-            Rejected: INVALID if its command cannot be executed, NOT_MODIFIED if it is running already.
+            Rejected: INVALID if its limits contradict each other or its command cannot be executed, NOT_MODIFIED if it
+                is running already.
         """
         store = self._store
         container_id = state.container_id
+        if state.status in (Status.CREATED, Status.EXITED):
+            check_memory_limits(state.host)
         if state.filling:
             await wait_until_settled(store, container_id)
         await self._deployments.before_start(state, cause)
