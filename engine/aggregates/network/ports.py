@@ -50,9 +50,16 @@ class ReleasePorts(PortCommand, frozen=True, kw_only=True):
 
 
 class PortsReserved(Event, frozen=True, kw_only=True):
+    """A container has got its host ports.
+
+    Attributes:
+        last_automatic: The last of them that the engine has chosen itself; 0 if there is none.
+    """
+
     NAME: ClassVar[str] = "ports.reserved"
     container_id: ContainerID
     ports: tuple[PublishedPort, ...]
+    last_automatic: int = 0
 
 
 class PortsReleased(Event, frozen=True, kw_only=True):
@@ -75,9 +82,8 @@ class PortState(msgspec.Struct, frozen=True, kw_only=True):
 def evolve(state: PortState, event: PortsReserved | PortsReleased) -> PortState:
     match event:
         case PortsReserved():
-            cursor = max((port.host_port for port in event.ports if port.host_port >= 32768), default=state.cursor)
             reservations = {**state.held, event.container_id: event.ports}
-            return PortState(held=reservations, cursor=cursor)
+            return PortState(held=reservations, cursor=event.last_automatic or state.cursor)
         case PortsReleased():
             reservations = {owner: ports for owner, ports in state.held.items() if owner != event.container_id}
             return PortState(held=reservations, cursor=state.cursor)
@@ -90,7 +96,7 @@ def decide(state: PortState, command: ReservePorts | ReleasePorts) -> tuple[Even
         case ReservePorts():
             if not command.requests or command.container_id in state.held:
                 return ()
-            return (PortsReserved(container_id=command.container_id, ports=_reserve(state, command)),)
+            return (_reserve(state, command),)
         case ReleasePorts():
             has_ports = command.container_id in state.held
             return (PortsReleased(container_id=command.container_id),) if has_ports else ()
@@ -98,7 +104,7 @@ def decide(state: PortState, command: ReservePorts | ReleasePorts) -> tuple[Even
             assert_never(command)
 
 
-def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ...]:
+def _reserve(state: PortState, command: ReservePorts) -> PortsReserved:
     addresses_by_port: dict[tuple[str, int], frozenset[str]] = {}
     for ports in state.held.values():
         for port in (port for port in ports if port.host_port):
@@ -106,23 +112,25 @@ def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ..
             addresses_by_port[slot] = addresses_by_port.get(slot, frozenset()) | {port.host_ip}
     groups = _groups(command.requests)
     numbers = [0] * len(groups)
-    cursor = state.cursor
+    last_automatic = 0
     for index, group in sorted(enumerate(groups), key=lambda entry: _freedom_of_choice(entry[1][0])):
         first = group[0]
         if first.routed:
             continue
-        for number in _candidates(first, command, cursor):
+        for number in _candidates(first, command, last_automatic or state.cursor):
             holders = addresses_by_port.get((first.protocol, number), frozenset())
             if all(is_free(holders, request.host_ip) for request in group):
                 break
         else:
             raise ResourceUnavailableError(Reason.SYSTEM, _conflict_message(first))
         addresses_by_port[(first.protocol, number)] = holders | {request.host_ip for request in group}
-        cursor = number if first.first_port == 0 else cursor
+        if first.first_port == 0:
+            last_automatic = number
         numbers[index] = number
-    return tuple(
+    published = tuple(
         _published(request, number) for group, number in zip(groups, numbers, strict=True) for request in group
     )
+    return PortsReserved(container_id=command.container_id, ports=published, last_automatic=last_automatic)
 
 
 def _freedom_of_choice(request: PortRequest) -> tuple[bool, int]:

@@ -49,6 +49,13 @@ def test_a_requested_port_is_allocated() -> None:
     assert ports_of(reserve(ONE, *both(8080, 8080))) == [(V4, 8080), (V6, 8080)]
 
 
+@pytest.mark.parametrize("first", [10000, 32768])
+def test_a_requested_port_does_not_change_the_next_automatic_one(first: int) -> None:
+    automatic = reserve(ONE, one_port(first=0), first=first)
+    wireguard = reserve(OTHER, one_port(first=51820))
+    assert ports_of(automatic, ReleasePorts(container_id=ONE), wireguard, automatic) == [(V4, first + 1)]
+
+
 @pytest.mark.parametrize(
     ("existing", "requested", "address"),
     [
