@@ -168,6 +168,19 @@ def test_a_start_is_refused_until_the_updated_limits_fit_together(
     machine.start("xa")
 
 
+def test_prunes_of_objects_whose_files_undo_keeps(machine: ApiMachine) -> None:
+    if machine.twins.peer_version < CURRENT_VERSION:
+        pytest.skip("these prunes need a current dockerd on PATH")
+    machine.use_version("1.41")  # Its prune also removes named volumes.
+    machine.create("xa", {"HostConfig": {"Binds": ["va:/v"]}})
+    for path in ("/tmp", "/v"):
+        machine.copy_in("xa", path, as_user=False)
+    machine.commit("xa", "ia", "LABEL k=v")
+    machine.prune(("containers", {}))
+    machine.prune(("volumes", {}))
+    machine.prune(("images", {"dangling": ["false"], "label": ["k"]}))
+
+
 def test_a_refused_attach_is_answered_in_text(machine: ApiMachine) -> None:
     machine.attach("xa", stdout=True, stderr=True)
 
