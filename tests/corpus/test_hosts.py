@@ -49,3 +49,17 @@ def test_a_project_is_compared_from_its_start_to_its_removal(tmp_path: Path) -> 
     assert result.ishmael.seen[f"restart, {result.case.name}-web-1: published"]["80 at 127.0.0.1"] == "200"
     result.ishmael.seen["afterwards, host: corpus.host"]["files"]["/dev/ttyACM0"] = "removed"
     assert result.verdict(accepted_matches()) is Verdict.DIFFERENT
+
+
+@only_in_trial("twin")
+def test_a_client_that_cannot_start_ends_the_trial(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "compose.yaml").write_text(PROJECT)
+    wrapper = tmp_path / "docker-compose"
+    wrapper.write_text("#!/bin/sh\nexec /missing/docker-compose\n")
+    wrapper.chmod(0o755)
+    monkeypatch.setattr("tests.corpus.twins.find_plugins", lambda: {wrapper.name: wrapper})
+    with pytest.raises((AssertionError, BrokenPipeError)):
+        list(run_cases(find_cases(tmp_path), tmp_path, "overlay2"))
+    assert "/missing/docker-compose: not found" in capfd.readouterr().err

@@ -329,7 +329,11 @@ def main() -> None:
     writable = [path for path in MACHINE if not os.statvfs(path).f_flag & os.ST_RDONLY]
     if writable:
         sys.exit(f"this is not an isolated host: {', '.join(writable)} can be written")
-    worker = Worker(msgspec.json.decode(sys.argv[1], type=Setup))
+    setup = msgspec.json.decode(sys.argv[1], type=Setup)
+    # A client that cannot start here would fail alike with both daemons, which counts as no difference.
+    for client in setup.clients.values():
+        subprocess.run([client, "--help"], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
+    worker = Worker(setup)
     for line in sys.stdin.buffer:
         outcome = worker.run(msgspec.json.decode(line, type=Case))
         sys.stdout.buffer.write(msgspec.json.encode(outcome) + b"\n")
