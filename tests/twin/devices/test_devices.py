@@ -41,6 +41,7 @@ def test_fixed_containers(twins_and_hosts: tuple[Twins, Hosts], runtime: str) ->
     if machine.twins.peer_version >= CURRENT_VERSION:  # Version 20 starts none on a host that lacks a capability.
         machine.run(runtime, ["--volume=/dev/dri:/dev/dri", "--device=/dev/apex_0:/dev/apex_0"], ["--privileged"])
         machine.run(runtime, ["--device=/dev/ttyUSB0:/dev/random"], ["--privileged"])
+        machine.run(runtime, ["--volume=/dev/dri:/dev"], ["--privileged"])
     assert not machine.has_diverged
 
 

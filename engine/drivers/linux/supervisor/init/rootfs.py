@@ -649,9 +649,13 @@ def enter(root: bytes) -> None:
 
 
 def mask(paths: list[str]) -> None:
-    """Hide each path: an empty read-only tmpfs over a directory, /dev/null over a file. Missing ones are skipped."""
+    """Hide each path: an empty read-only tmpfs over a directory, /dev/null over a file. Missing ones are skipped.
+
+    Raises:
+        OSError: The container has no /dev/null, even if there is nothing to hide. runc does not start it either.
+    """
     root = os.open(b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    null = -1
+    null = _open_null()
     for path in paths:
         try:
             target = kernel.open_in_root(root, os.fsencode(path), os.O_PATH)
@@ -661,14 +665,12 @@ def mask(paths: list[str]) -> None:
             tree = kernel.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"ro", b"")])
             kernel.set_mount_attributes(tree, b"", kernel.MOUNT_ATTR_RDONLY, recursive=False)
         else:
-            null = null if null >= 0 else _open_null()
             tree = kernel.open_tree(b"", recursive=False, dir_fd=null)
         kernel.move_mount(tree, target)
         os.close(tree)
         os.close(target)
-    for fd in (root, null):
-        if fd >= 0:
-            os.close(fd)
+    os.close(null)
+    os.close(root)
 
 
 def _open_null() -> int:
