@@ -76,6 +76,7 @@ FIXED: dict[str, list[Command]] = {
         Remove("a:1"),
     ],
     "a stranger's index": [Load({"b:1": "forged-attestation"}), Load({"a:1": "pair"}), Tag("a:1", "c:1", by="id")],
+    "a load of a platform that the index states falsely": [Load({"a:1": "false-platform"}, OTHER)],
 }
 
 
