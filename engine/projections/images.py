@@ -339,10 +339,14 @@ class Images(_Part[ImageState]):
         return Resolved(target=target, index=None, manifest=manifest, image=image, platform=image.platform)
 
     def _by_digest(self, digest: Digest) -> Resolved | None:
-        """Resolve the digest of an index or a manifest, which buildx writes to `--iidfile`."""
+        """Resolve the digest of an index or a manifest, which buildx writes to `--iidfile`.
+
+        It stands for all its names, so it lacks only the images that each of them lacks.
+        """
         names = self._names.parents_of((digest,)) or [name for name in self._names if name.endswith(f"@{digest}")]
-        target = self._names[names[0]] if names else Target(digest=digest, image_id=ImageID(""))
-        return self.default_of(replace(target, is_pinned=False, without=()))
+        first, *others = [self._names[name] for name in names] or [Target(digest=digest, image_id=ImageID(""))]
+        without = tuple(image_id for image_id in first.without if all(image_id in other.without for other in others))
+        return self.default_of(replace(first, is_pinned=False, without=without))
 
     # -- from an image up to its names ---------------------------------------------------------------------------------
 
