@@ -198,8 +198,7 @@ class Judge:
         if self._is_unlisted(document, getattr(command, "platform", DEFAULT)):
             conditions.append(UNLISTED)
         if isinstance(command, Remove) and command.by == "digest":
-            image_id = self._ishmaels[command.name].id
-            conditions += ["other digests"] if self._has_digests_of_other_targets(image_id, command.name) else []
+            conditions += ["other digests"] if self._has_digest_in_other_repository(command.name) else []
         return conditions
 
     def _has_shared_id(self, command: _WithName) -> bool:
@@ -221,6 +220,12 @@ class Judge:
         digests = (digest for row in self._ishmael.rows() if row["Id"] == image_id for digest in row["RepoDigests"])
         document = self._ishmaels[name].document
         return document != NEW and any(not digest.endswith(self._ishmaels[name].target) for digest in digests)
+
+    def _has_digest_in_other_repository(self, name: str) -> bool:
+        """Whether a name's image was pulled from or pushed to another repository, and still has that digest."""
+        image_id, repository = self._ishmaels[name].id, full_name(name).rpartition(":")[0]
+        digests = (digest for row in self._ishmael.rows() if row["Id"] == image_id for digest in row["RepoDigests"])
+        return any(digest.partition("@")[0] != repository for digest in digests)
 
     def _is_unlisted(self, document: str, platform: str) -> bool:
         """Whether a platform can run older variants, and the document has no entry for it."""

@@ -77,6 +77,12 @@ FIXED: dict[str, list[Command]] = {
     ],
     "a stranger's index": [Load({"b:1": "forged-attestation"}), Load({"a:1": "pair"}), Tag("a:1", "c:1", by="id")],
     "a load of a platform that the index states falsely": [Load({"a:1": "false-platform"}, OTHER)],
+    "rmi of a digest that was pushed to another repository": [
+        Load({"a:1": "host-2", "c:1": "host-1"}),
+        Push("a:1"),
+        Rescue("a:1", "b:1", "c:1"),
+        Remove("b:1", by="digest"),
+    ],
 }
 
 
