@@ -104,6 +104,8 @@ class Judge:
     def _do(self, command: Command) -> None:
         if isinstance(command, Load):
             self._remove_children(command.documents)
+        elif isinstance(command, Build) and command.buildkit:
+            self._empty_dockers_build_cache()
         self._twins.history.append(repr(command))
         self._twins.counts["commands"] += 1
         if isinstance(command, Undone):
@@ -165,6 +167,10 @@ class Judge:
         """Let dockerd delete now what it would delete at some later moment. The removal of an image waits for that."""
         self._docker.load({"spare:1": SPARE})
         self._docker.remove("spare:1")
+
+    def _empty_dockers_build_cache(self) -> None:
+        """Let dockerd's next build use its base's own layers, and not another compression that an earlier one used."""
+        self._twins.docker.post("/build/prune?all=1")
 
     def _remove_children(self, names: Collection[str]) -> None:
         """Remove those of the names that have a parent in dockerd, before a load sets them.

@@ -57,6 +57,12 @@ FIXED: dict[str, list[Command]] = {
         Load({"a:1": "host-1.zstd"}),
         Build("a:1", "b:1", "built"),
     ],
+    "builds on two compressions of one base": [
+        Load({"a:1": "host-1", "b:1": "host-1"}),
+        Build("b:1", "b:1", "first", HOST, buildkit=True),
+        Pull("b:1", "host-1.zstd"),
+        Build("b:1", "a:2", "second", buildkit=True),
+    ],
     "undo": [
         Load({"a:1": "attested", "b:1": "host-2"}),
         Undone(Remove("a:1")),
