@@ -369,6 +369,10 @@ class Images(_Part[ImageState]):
 
         return Names.of(name for name in self._names_above(image_id) if means_image(self._names[name]))
 
+    def names_with_target(self, digest: Digest) -> Names:
+        """Return the names that refer to an index or a manifest itself, whichever of its images they have."""
+        return Names.of(name for name in self._names.parents_of((digest,)) if not name.startswith("sha256:"))
+
     def _names_above(self, image_id: str) -> list[str]:
         below = [image_id, *self._manifests.parents_of((image_id,))]
         names = self._names.parents_of((*below, *self._indexes.parents_of(below)))

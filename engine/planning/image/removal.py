@@ -124,9 +124,8 @@ class RemovalPlans:
         """Like `_by_id`, but the image stays with its tags that refer to something else."""
         state = resolved.image
         digest = resolved.target.digest
-        leading = self._images.names_leading_to(state.image_id).all
-        names = Names.of(name for name in leading if self._images.resolve(name).target.digest == digest)
-        if leading and not names.all:
+        names = self._images.names_with_target(digest)
+        if not names.all and self._images.names_leading_to(state.image_id).all:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {digest}")
         if not force and len(names.tags) > 1:
             raise Conflict(digest, "image is referenced in multiple repositories").refusal()

@@ -177,6 +177,11 @@ async def test_the_digest_of_an_index_stands_for_names_that_mean_different_platf
         assert await is_empty(engine)
 
 
+async def remove_hosts_platform(engine: TestEngine, name: str) -> None:
+    host = quote(json.dumps(dict(zip(("os", "architecture"), PLATFORM.split("/"), strict=True))))
+    assert (await engine.ask("DELETE", f"/images/{name}?force=1&platforms={host}"))[0] == 200
+
+
 async def test_an_index_is_removed_by_its_digest_after_its_names_have_lost_the_hosts_platform(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     index = multi(registry)
@@ -184,10 +189,21 @@ async def test_an_index_is_removed_by_its_digest_after_its_names_have_lost_the_h
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await both(engine)
         await engine.lines("POST", pull("other"))
-        host = quote(json.dumps(dict(zip(("os", "architecture"), PLATFORM.split("/"), strict=True))))
-        assert (await engine.ask("DELETE", f"/images/multi?force=1&platforms={host}"))[0] == 200
+        await remove_hosts_platform(engine, "multi")
         assert (await engine.ask("DELETE", f"/images/{index}"))[0] == 200
         assert [row["RepoTags"] for row in await listed(engine)] == [["other:latest"]]
+
+
+async def test_the_digest_of_an_index_removes_also_a_name_that_lacks_the_hosts_platform(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.ask("POST", "/images/multi/tag?repo=second")
+        await remove_hosts_platform(engine, "second")
+        assert (await engine.ask("DELETE", f"/images/{index}"))[0] == 409
+        assert (await engine.ask("DELETE", f"/images/{index}?force=1"))[0] == 200
+        assert await is_empty(engine)
 
 
 async def test_the_newest_digest_of_an_image_comes_first_and_a_prune_frees_the_indexes_without_a_name(
