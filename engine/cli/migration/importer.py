@@ -131,6 +131,7 @@ class Importer:
         """For Docker's id of an image, a name of the one without files that a dry run has loaded."""
         self._untried: set[ObjectRef] = set()
         self._running = {each.ref for each in source.objects if each.record.get("State", {}).get("Running")}
+        self._volumes = {each.name for each in source.objects if each.kind is ObjectKind.VOLUME}
         self.failed: dict[ObjectRef, str] = {}
         self.warnings: list[str] = []
         self.notes = list(_ALWAYS)
@@ -328,6 +329,9 @@ class Importer:
     def _check_container(self, container: DockerObject) -> None:
         if "Error" in container.record:
             raise ValueError(container.record["Error"])
+        for name in records.local_volumes(container.record):
+            if name not in self._volumes:  # The engine would create an empty one.
+                raise ValueError(f"Docker no longer has its volume {name}")
         if container.ref not in self._running:
             return
         if not self._is_dry_run:

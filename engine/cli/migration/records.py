@@ -238,6 +238,11 @@ def by_absolute_path(mounts: Mapping[str, Document]) -> dict[str, Document]:
     return {posixpath.normpath(posixpath.join("/", path)): mounts[path] for path in relative_first}
 
 
+def local_volumes(record: Document) -> list[str]:
+    """Return the names of a container's volumes, without those of plugins."""
+    return [mount["name"] for mount in _mounts(record) if mount.get("driver") == "local"]
+
+
 def _mounts(record: Document) -> Iterator[Document]:
     """Yield a container's mounts with the fields of `MountPoint`."""
     points = {point.get("Destination") or path: point for path, point in (record.get("MountPoints") or {}).items()}

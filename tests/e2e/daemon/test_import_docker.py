@@ -231,6 +231,17 @@ def test_a_container_whose_image_is_gone_keeps_its_files(move: Move) -> None:
     assert move.engine.out("start", "-a", "app") == "first\n1 /bin/d[u]"
 
 
+def test_a_container_whose_volume_is_gone_does_not_get_an_empty_one(move: Move) -> None:
+    """dockerd lets a volume be removed that a container has inherited, if that container has never run."""
+    docker = move.docker
+    container_id = docker.out("create", "--name=db", "--net=none", "-vtables:/data", "busybox")
+    docker.stop()
+    record = move.root / "containers" / container_id / "config.v2.json"
+    record.write_text(record.read_text().replace("tables", "removed"))
+    assert "container db: failed: Docker no longer has its volume removed" in move.run("import-docker", 1)
+    assert move.engine.out("volume", "ls", "-q") == "tables"
+
+
 def test_a_mounted_image_stays_the_same_after_its_tag_has_moved(move: Move) -> None:
     docker = move.docker
     images = []
