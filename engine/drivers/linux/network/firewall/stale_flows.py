@@ -27,6 +27,8 @@ from engine.drivers.linux.network.netlink import conntrack, links, transport
 
 DELAY_S = 0.5
 """A client retransmits after one second."""
+_LOCAL_MULTICAST = ipaddress.ip_network("224.0.0.0/24")
+"""Packets to these groups are never forwarded (RFC 5771). Each new bridge sends an IGMP report to one of them."""
 
 
 class StaleFlows:
@@ -102,7 +104,7 @@ def _local_addresses() -> set[str]:
 
 def _forget_unjudged(policy: Policy, networks: Sequence[BridgeRules]) -> None:
     """Delete the flows that enter or leave one of the networks without NAT, unless its rules allow such flows."""
-    local_addresses = cache(_local_addresses)  # Listing them grows with the networks, and a new one has no flows.
+    local_addresses = cache(_local_addresses)  # Listing them grows with the networks, so it is done only if needed.
     subnets = {
         subnet: rules
         for rules in networks
@@ -116,7 +118,9 @@ def _forget_unjudged(policy: Policy, networks: Sequence[BridgeRules]) -> None:
 
     def is_unjudged(source: str, destination: str) -> bool:
         left, entered = network_of(source), network_of(destination)
-        if left is entered or not local_addresses().isdisjoint((source, destination)):
+        if left is entered or ipaddress.ip_address(destination) in _LOCAL_MULTICAST:
+            return False
+        if not local_addresses().isdisjoint((source, destination)):
             return False
         version = ipaddress.ip_address(source).version
         if left is not None and (left.internal or (left.masquerade and version not in left.routed)):
