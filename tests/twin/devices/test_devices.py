@@ -38,6 +38,7 @@ def test_fixed_containers(twins_and_hosts: tuple[Twins, Hosts], runtime: str) ->
     machine.run(runtime, ["--volume=/dev/serial/by-id:/dev/serial/by-id", f"--device={STICK}:{STICK}"], [])
     machine.run(runtime, ["--volume=/srv/data:/srv/data", "--device=/dev/dri:/srv/data"], ["--user=1000"])
     machine.run(runtime, ["--volume=/dev/urandom:/dev/random:ro"], ["--gpus=all", "--ulimit=core=-1"])
+    machine.run(runtime, ["--device=/dev/dri:/dev/random", "--device=/dev/urandom:/dev/random"], [])
     if machine.twins.peer_version >= CURRENT_VERSION:  # Version 20 starts none on a host that lacks a capability.
         machine.run(runtime, ["--volume=/dev/dri:/dev/dri", "--device=/dev/apex_0:/dev/apex_0"], ["--privileged"])
         machine.run(runtime, ["--device=/dev/ttyUSB0:/dev/random"], ["--privileged"])

@@ -404,9 +404,9 @@ def stdio_plan(stdio: Stdio, log: LogSpec, logs: LogDrivers) -> StdioPlan:
 
 
 def devices(linux: Mapping[str, Any]) -> list[tuple[str, int, int, int, int, int]]:
-    """Return the default devices and those of the spec, which replace a default one at the same path."""
-    requested = map(_device, linux.get("devices") or ())
-    return list({device[0]: device for device in (*DEFAULT_DEVICES, *requested)}.values())
+    """Return the default devices whose paths the spec does not use, and then the spec's in its order, as in runc."""
+    requested = {device[0]: device for device in map(_device, linux.get("devices") or ())}
+    return [*(device for device in DEFAULT_DEVICES if device[0] not in requested), *requested.values()]
 
 
 def _bound_devices(destinations: set[str]) -> list[MountPlan]:
