@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import resource
+import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -56,6 +57,8 @@ def programs_run_in_the_chosen_locale(tmp_path_factory: pytest.TempPathFactory) 
 def pytest_configure() -> None:
     """Separate the tests from the machine's mounts, and from the user's settings such as DOCKER_CONTEXT."""
     shared_mounts.enter_namespace()
+    # Data roots need an ordinary disk. On Debian 13, /tmp is a tmpfs with nosuid and nodev.
+    tempfile.tempdir = os.environ.get("TMPDIR") or "/var/tmp"
     # Engines get the limit of ishmael.service. A login has a soft limit of 1,024, which lowers those on connections.
     open_files_max = min(resource.getrlimit(resource.RLIMIT_NOFILE)[1], 524_288)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
