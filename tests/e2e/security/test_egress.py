@@ -219,7 +219,7 @@ def test_public_follows_the_hosts_networks_with_global_addresses(
     box = Box(engine, "box", "public", "dual")
     assert box.reaches(neighbour, 80)
     with configured(engine, engine.name, attachment):
-        engine.wait_for(lambda: not box.reaches(neighbour, 80))
+        box.wait_until_refused(neighbour, 80)
     engine.wait_for(lambda: box.reaches(neighbour, 80))
 
 
@@ -556,7 +556,7 @@ def test_a_saved_ruleset_does_not_reopen_the_addresses_of_a_former_list(engine: 
     saved = save_ruleset(engine, tmp_path / "nftables.conf")
     set_list(engine, "box", "www.example.net:80")
     engine.in_namespace("nft", "-f", str(saved))
-    engine.wait_for(lambda: not box.reaches(GOOD, 80))
+    box.wait_until_refused(GOOD, 80)
     assert box.resolve("www.example.net")
     assert box.reaches(CDN, 80)
 
@@ -569,7 +569,7 @@ def test_constant_traffic_does_not_keep_an_address_of_a_saved_ruleset_open(engin
     with box.flooding(GOOD, 80):
         for _ in range(3):
             engine.in_namespace("nft", "-f", str(saved))
-            engine.wait_for(lambda: not box.reaches(GOOD, 80))
+            box.wait_until_refused(GOOD, 80)
 
 
 def test_changed_rules_that_cannot_be_repaired_are_still_reported(engine: Engine) -> None:

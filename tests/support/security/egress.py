@@ -32,6 +32,7 @@ class Box:
             "run", "-d", "--name", name, "--network", network, *restriction, *options, "busybox", "sh", "-c", SERVE
         )
         details = engine.json(f"/containers/{name}/json")
+        self._engine = engine
         self.pid = details["State"]["Pid"]
         endpoint = details["NetworkSettings"]["Networks"][network]
         self.address, self.address6 = endpoint["IPAddress"], endpoint["GlobalIPv6Address"]
@@ -48,6 +49,17 @@ class Box:
             client.connect((address, port))
             return True
         return False
+
+    def wait_until_refused(self, address: str, port: int) -> None:
+        """Wait until a change of the rules refuses new connections."""
+
+        def is_refused() -> bool:
+            try:
+                return not self.reaches(address, port)
+            except ConnectionResetError:  # The former rules let the SYN pass, and the new ones rejected the ACK.
+                return False
+
+        self._engine.wait_for(is_refused)
 
     def send(self, data: bytes, address: str, port: int = 9) -> None:
         with self.socket(address) as sender:
