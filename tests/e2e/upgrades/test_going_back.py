@@ -12,12 +12,24 @@ import pytest
 
 from tests.e2e.upgrades.releases import FORMER, OLDER, set_aside
 from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.clients.compose import Project, install_plugin
 from tests.support.engine import ROOT, Engine, run_ishmaeld
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 RELEASES = [Path(source).resolve() for source in (FORMER, OLDER) if source] or [ROOT]
 SLEEP = ("--init", "busybox", "sleep", "10000")
+COMPOSE = """
+services:
+  app:
+    image: app
+    init: true
+    restart: always
+    command: [sh, -c, "cat /version >>/data/versions; exec sleep 10000"]
+    volumes: ["data:/data"]
+volumes:
+  data:
+"""
 
 
 @pytest.fixture
@@ -72,6 +84,47 @@ def test_going_back_keeps_newer_files_and_holds_older_containers(engine: Engine,
     assert (engine.data_root / "volumes/new/_data/file").exists()
     engine.cli("start", "db")
     assert "Traceback" not in engine.log.read_text()
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_a_project_keeps_its_update_if_its_images_are_saved_and_loaded(
+    engine: Engine, release: Path, tmp_path: Path
+) -> None:
+    """The image is built locally, so no pull could move its tag to the newer version again."""
+    backup, archive = tmp_path / "backup", tmp_path / "images.tar"
+    compose = Project(engine, tmp_path).write(compose=COMPOSE)
+
+    def versions_that_ran() -> list[str]:
+        return (engine.data_root / "volumes/shop_data/_data/versions").read_text().split()
+
+    def deploy(version: str) -> None:
+        engine.cli("build", "--tag=app", "-", data=f"FROM busybox\nRUN echo {version} >/version\n")
+        compose("up", "-d")
+        engine.wait_for(lambda: version in compose("exec", "app", "cat", "/data/versions", check=False))
+
+    engine.source = release
+    engine.start()
+    engine.load_busybox()
+    install_plugin(engine)
+    deploy("old")
+    assert engine.replay("backup", "--keys", str(backup)).returncode == 0
+    engine.source = ROOT
+    engine.restart()
+    deploy("new")
+
+    engine.cli("save", "-o", str(archive), *compose("config", "--images").split())
+    compose("stop")
+    engine.stop()
+    done = run_ishmaeld("restore", "--force", str(backup), *engine.arguments)
+    assert done.returncode == 0, done.stderr
+    engine.source = release
+    engine.start()
+    assert engine.out("run", "--rm", "app", "cat", "/version") == "old"
+
+    engine.cli("load", "-i", str(archive))
+    compose("up", "-d")
+    engine.wait_for(lambda: len(versions_that_ran()) > 2)
+    assert versions_that_ran() == ["old", "new", "new"]
 
 
 def test_a_restore_names_newer_data_and_holds_a_container_that_another_image_has_replaced(
