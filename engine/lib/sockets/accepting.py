@@ -36,6 +36,10 @@ async def accept_forever(
                 await before_accept()
             try:
                 stream = await listener.accept()
+            except trio.ClosedResourceError:
+                # A client can wake this task just before the listener's owner cancels it and closes the socket.
+                await trio.lowlevel.checkpoint_if_cancelled()
+                raise
             except OSError as error:
                 if error.errno not in SHORT_OF_DESCRIPTORS:
                     raise

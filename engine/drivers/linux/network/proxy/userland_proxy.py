@@ -212,6 +212,10 @@ async def _serve_udp(
                 data, control, _, address = await listener.recvmsg(_CHUNK_BYTES, CONTROL_BYTES)
             except ConnectionError:
                 continue
+            except OSError:
+                # A datagram can wake this task just before the relay is cancelled and its socket is closed.
+                await trio.lowlevel.checkpoint_if_cancelled()
+                raise
             assert isinstance(address, tuple)
             source = reply_source(control)
             client = clients.get((address, source))
