@@ -67,7 +67,6 @@ from engine.planning.rollback.unmarked import (
     UnmarkedMount,
     shared_fate_warnings,
     unmarked_mounts,
-    unsaved_writes_warnings,
     wants_data,
 )
 from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
@@ -187,8 +186,7 @@ class DeploymentHistory:
         unrestorable = (
             f"A failed update could not be rolled back: {each}. To avoid that, {WAYS_OUT}." for each in shares
         )
-        unsaved = (warning for state in concerned for warning in unsaved_writes_warnings(state, self._store.views))
-        return [*unmarked, *unrestorable, *unsaved, *shared_fate_warnings(created, others, self._store.views)]
+        return [*unmarked, *unrestorable, *shared_fate_warnings(created, others, self._store.views)]
 
     def prune_commands(self, state: ContainerState) -> tuple[ReportMembers, ...]:
         """Return the commands for the transaction in which a prune removes a container."""

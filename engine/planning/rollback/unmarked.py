@@ -20,8 +20,6 @@ WAYS_OUT = (
     f"exclude it with -PATH in the label {SNAPSHOT_LABEL}"
 )
 """What to do about marked data that a rollback would refuse to restore. It also refuses if no data is marked."""
-_REDIS_PORT = "6379/tcp"
-"""The images of Redis, Valkey and their relatives expose it, whatever their names and commands are."""
 
 
 class UnmarkedMount(NamedTuple):
@@ -92,23 +90,6 @@ def shared_fate_warnings(created: ContainerState, others: Sequence[ContainerStat
             f"A rollback of {members[0].service.rpartition('/')[2]} also takes back the data of {abridged(names, 10)}"
         )
         yield f"{problem}, because they are one project. To keep them apart, use one project for each application."
-
-
-def unsaved_writes_warnings(state: ContainerState, views: Views) -> Iterator[str]:
-    """Yield a warning if a container with marked data looks like a Redis that does not log its writes.
-
-    An update pauses an unchanged service for the snapshot, which so has only what is on the disk. That is enough for
-    other databases, but by default Redis saves its writes up to an hour later. Source: redis.conf, "Snapshotting".
-    """
-    config = state.config
-    command = " ".join((*(config.entrypoint or ()), *(config.cmd or ())))
-    is_redis = _REDIS_PORT in (config.exposed_ports or {})
-    if is_redis and "appendonly yes" not in command and any(marked_sources(state, views)):
-        name = member_of(state, views).service.rpartition("/")[2]
-        yield (
-            f"If {name} is Redis or Valkey, start it with `--appendonly yes`, unless its configuration has that. "
-            "Otherwise a snapshot lacks the writes of up to an hour, and a rollback with data loses them."
-        )
 
 
 def _can_be_marked(data: Data, views: Views) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import re
 import signal
 import subprocess
 from pathlib import Path
@@ -109,16 +108,6 @@ def test_a_slow_crash_without_a_check_is_rolled_back_even_if_the_clock_is_put_ba
             site.clock_offset.value = -days * DAY_NS
     assert "has no health check" in site.output
     site.check_first_version()
-
-
-def test_marked_data_of_a_redis_that_keeps_writes_in_memory_gives_a_warning(deploy: Deploy) -> None:
-    services = paperless()
-    redis = {"expose": ["6379"], "volumes": ["/dump"], "labels": {"ishmael.snapshot": "/dump"}}
-    services["redis"] = service(**redis)
-    services["durable"] = service(**redis, command=[*shell(SERVE), "--appendonly", "yes"])
-    services["cache"] = service(**redis | {"labels": {"ishmael.snapshot": "-/dump"}})
-    warned = re.findall(r"If (\w+) is Redis or Valkey, start it with `--appendonly yes`", deploy(services).warnings)
-    assert set(warned) == {"redis"}
 
 
 def test_unmarked_data_is_named_before_the_update_and_when_it_fails_the_rollback(deploy: Deploy) -> None:

@@ -1,0 +1,50 @@
+"""What messages and guides tell people to do, followed literally on a host with real programs and their data."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.crash.stack import image_archive
+from tests.host.steps import MARKS, package
+from tests.support.guides import DOCS
+from tests.support.servers.systemd_host import SystemdHost, running_host
+
+pytestmark = MARKS
+IN_ISHMAEL = "export DOCKER_HOST=unix:///run/ishmael.sock; cd /srv/shop"
+
+
+@pytest.fixture
+def host() -> Iterator[SystemdHost]:
+    """A host on which Ishmael runs beside Docker. Both have the image `shop`."""
+    with running_host() as host:
+        (host.root / "srv/shop.tar").write_bytes(image_archive())
+        host.install(package(1))
+        host.out(f"mkdir /srv/shop; docker load -i /srv/shop.tar; {IN_ISHMAEL}; docker load -i /srv/shop.tar")
+        yield host
+
+
+def write_project(host: SystemdHost, **db: object) -> None:
+    service = {"image": "shop", "restart": "always", "volumes": ["./data:/data"], **db}
+    host.write("/srv/shop/compose.yaml", json.dumps({"services": {"db": service}}))
+
+
+def test_redis_keeps_its_keys_when_it_gets_a_log_as_the_guide_says(host: SystemdHost) -> None:
+    paragraph = next(text for text in (DOCS / "guides/snapshots.md").read_text().split("\n\n") if "Redis" in text)
+    turn_on, show, *awaited, flag = re.findall(r"`(.+?)`", paragraph)
+    labels = {"ishmael.snapshot": "/data", "ishmael.on-failed-update": "rollback-with-data"}
+    redis = {"expose": ["6379"], "labels": labels, "healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
+    in_redis = f"{IN_ISHMAEL}; docker compose exec db"
+    write_project(host, command="redis-server --dir /data", **redis)
+    assert "appendonly" not in host.out(f"{IN_ISHMAEL}; docker compose up --wait")
+    host.out(f"{in_redis} redis-cli eval \"for key = 1, 1000 do redis.call('set', key, 1) end\" 0")
+
+    host.out(f"{in_redis} {turn_on}")
+    for line in awaited:
+        host.wait_until(f"{in_redis} {show} | grep {line}")
+    write_project(host, command=f"redis-server --dir /data {flag}", **redis)
+    host.out(f"{IN_ISHMAEL}; docker compose up --wait")
+    assert host.out(f"{in_redis} redis-cli dbsize") == "1000"
