@@ -604,3 +604,39 @@ def test_a_restore_refuses_a_mount_that_only_its_worker_sees(tmp_path: Path, in_
     command = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs export "$0" && exec "$@"', str(export)]
     done = subprocess.run([*command, sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "another file system is mounted there" in done.stderr
+
+
+async def test_a_left_out_folder_is_neither_counted_nor_saved_nor_restored(
+    linux: LinuxSnapshotFiles, config: Path
+) -> None:
+    (config / "library/media").mkdir(parents=True)
+    (config / "library/media/film").write_bytes(os.urandom(2 * LIMIT_BYTES))
+    (config / "library/index").write_text("old")
+    folder = await linux.find_folder(str(config))
+    left_out = ("/library/media",)
+
+    assert await linux.copy([TreeCopy("one", folder, left_out=left_out)], Progress(), nullcontext) == [3]
+    (config / "library/media/photo").write_text("new")
+    (config / "library/index").write_text("new")
+    await linux.restore_folder("one", folder, left_out)
+
+    assert (config / "library/index").read_text() == "old"
+    assert sorted(os.listdir(config / "library/media")) == ["film", "photo"]
+    assert [line async for line in linux.changes("one", folder, left_out)] == []
+
+
+async def test_the_files_of_stopped_writers_are_copied_before_the_others_are_paused(
+    linux: LinuxSnapshotFiles, config: Path
+) -> None:
+    database = config / "database"
+    snapshot = config.parent / "engine/root/snapshots/one/_data"
+    copy = TreeCopy("one", await linux.find_folder(str(config)), has_any_size=True)
+    content = os.urandom(2 * LIMIT_BYTES)
+    copied_before_the_pause = []
+
+    async def stop_writers() -> None:
+        database.write_bytes(content)
+
+    freeze = freeze_after(lambda: copied_before_the_pause.append((snapshot / "database").read_bytes()))
+    await linux.copy([copy], Progress(), freeze, stop_writers)
+    assert copied_before_the_pause == [content]

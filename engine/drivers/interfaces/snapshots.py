@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
@@ -12,6 +12,7 @@ from engine.aggregates.values.volume.folders import Data, Folder
 
 Freeze = Callable[[], AbstractAsyncContextManager[None]]
 """Returns a block during which nothing writes to the source volumes."""
+StopWriters = Callable[[], Awaitable[None]]
 
 
 class TreeCopy(NamedTuple):
@@ -21,6 +22,8 @@ class TreeCopy(NamedTuple):
         from_snapshot_id: Without `source`, the snapshot to copy. Otherwise one that shares its unchanged files.
         limit_bytes: The quota of the copy, for a volume that will get it; 0 for none.
         is_for_swap: A volume will get the copy, so it shares no file. Neither does any copy of a snapshot.
+        left_out: The paths in a folder that are not copied, such as `/media`.
+        has_any_size: The option `folder-snapshot-limit` does not apply.
     """
 
     snapshot_id: str
@@ -28,6 +31,8 @@ class TreeCopy(NamedTuple):
     from_snapshot_id: str = ""
     limit_bytes: int = 0
     is_for_swap: bool = False
+    left_out: tuple[str, ...] = ()
+    has_any_size: bool = False
 
 
 @dataclasses.dataclass
@@ -45,7 +50,9 @@ class SnapshotReader(Protocol):
         """Yield the entries of a tar archive, without its end. The keys are the snapshots' directories in it."""
         ...
 
-    def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
+    def changes(
+        self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
+    ) -> AsyncGenerator[bytes, None]:
         """Yield lines of JSON with the `Kind` (A, C or D) and the `Path` of what has changed since a snapshot."""
         ...
 
@@ -89,7 +96,13 @@ class SnapshotReader(Protocol):
 class SnapshotFiles(SnapshotReader, Protocol):
     """The files of snapshots, by their ids. Methods raise DriverError, and what they have written is durable."""
 
-    async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
+    async def copy(
+        self,
+        copies: Sequence[TreeCopy],
+        progress: Progress,
+        freeze: Freeze | None = None,
+        stop_writers: StopWriters | None = None,
+    ) -> Sequence[int]:
         """Make new snapshots. After a failure, `discard` removes what may be left of them.
 
         Args:
@@ -97,6 +110,8 @@ class SnapshotFiles(SnapshotReader, Protocol):
             progress: Receives the progress of the copy.
             freeze: A context manager for sources that can change. The snapshots have the files as they are inside this
                 block, which is entered once, after most of the copying.
+            stop_writers: Called before `freeze`, when the files that are at rest have been copied. The files that the
+                stopped containers had in use are copied next, so that this does not prolong the pause of the others.
 
         Returns:
             The size of each snapshot's files, in bytes.
@@ -131,7 +146,9 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """Exchange the files of a new snapshot and of a volume in one step, or with `back` reverse that. Idempotent."""
         ...
 
-    async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+    async def rehearse_restore(
+        self, snapshot_id: str, folder: VolumeName | Folder, left_out: Sequence[str] = ()
+    ) -> None:
         """Raise DriverError if the folder's file system refuses the files, owners or modes that a restore needs."""
         ...
 
@@ -142,8 +159,11 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """
         ...
 
-    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
-        """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure."""
+    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder, left_out: Sequence[str] = ()) -> None:
+        """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure.
+
+        The paths in `left_out` stay as they are.
+        """
         ...
 
     async def discard(self, snapshot_id: str) -> None:

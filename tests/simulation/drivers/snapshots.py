@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder
-from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
+from engine.drivers.interfaces.snapshots import Freeze, Progress, StopWriters, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
 
@@ -14,7 +14,13 @@ HALF_RESTORED = 555
 
 
 class SimulatedSnapshotFiles(Part):
-    async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
+    async def copy(
+        self,
+        copies: Sequence[TreeCopy],
+        progress: Progress,
+        freeze: Freeze | None = None,
+        stop_writers: StopWriters | None = None,
+    ) -> Sequence[int]:
         sizes = self.machine.file_bytes
 
         def first_pass() -> None:
@@ -24,14 +30,19 @@ class SimulatedSnapshotFiles(Part):
                 ):
                     self._require(copy.from_snapshot_id)
             self.machine.snapshots.update(copy.snapshot_id for copy in copies)
+            copy_sizes()
+
+        def copy_sizes() -> None:
             for copy in copies:
                 source = copy.source.name if isinstance(copy.source, Folder) else copy.source
                 sizes[copy.snapshot_id] = sizes.get(source or copy.from_snapshot_id, 0)
 
         await self.perform("copy volumes", first_pass, writes=True)
+        if stop_writers is not None:
+            await stop_writers()
         if freeze is not None:
             async with freeze():
-                await self.perform("copy changes", lambda: None, writes=True)
+                await self.perform("copy changes", copy_sizes, writes=True)
         return [sizes[copy.snapshot_id] for copy in copies]
 
     async def unpack(
@@ -50,7 +61,9 @@ class SimulatedSnapshotFiles(Part):
     async def make_folder(self, path: str) -> Folder:
         return await self.find_folder(path)
 
-    async def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
+    async def changes(
+        self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
+    ) -> AsyncGenerator[bytes, None]:
         await self.perform("compare snapshot", lambda: self._require(snapshot_id))
         yield b""
 
@@ -81,13 +94,15 @@ class SimulatedSnapshotFiles(Part):
     async def real_path(self, path: str) -> str:
         return path
 
-    async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+    async def rehearse_restore(
+        self, snapshot_id: str, folder: VolumeName | Folder, left_out: Sequence[str] = ()
+    ) -> None:
         await self.perform("rehearse restore", lambda: self._require(snapshot_id))
 
     async def find_unknown_owner(self, snapshot_id: str) -> str:
         return ""
 
-    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder, left_out: Sequence[str] = ()) -> None:
         name = folder.name if isinstance(folder, Folder) else folder
 
         def overwrite() -> None:

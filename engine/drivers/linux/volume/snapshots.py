@@ -21,6 +21,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import trio
 
 from engine.aggregates.values.container.id_map import IdMap
@@ -28,7 +29,7 @@ from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
-from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
+from engine.drivers.interfaces.snapshots import Freeze, Progress, StopWriters, TreeCopy
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
@@ -40,7 +41,13 @@ from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
-from engine.drivers.linux.storage.tasks.fields import DirectWriters, FolderFields, RevertFields, SharingFields
+from engine.drivers.linux.storage.tasks.fields import (
+    TIME_GRANULARITY_NS,
+    DirectWriters,
+    FolderFields,
+    RevertFields,
+    SharingFields,
+)
 from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
@@ -55,6 +62,7 @@ from engine.drivers.linux.storage.workers import (
 )
 from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
+from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import is_directory, is_link, sync_path
@@ -153,7 +161,13 @@ class LinuxSnapshotFiles:
         except (ValueError, RecursionError):  # The kernel refuses a zero byte, and so long a chain of links, too.
             return path
 
-    async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
+    async def copy(
+        self,
+        copies: Sequence[TreeCopy],
+        progress: Progress,
+        freeze: Freeze | None = None,
+        stop_writers: StopWriters | None = None,
+    ) -> Sequence[int]:
         def on_progress(copied_bytes: int) -> None:
             progress.copied_bytes = copied_bytes
 
@@ -186,6 +200,11 @@ class LinuxSnapshotFiles:
             ):
                 if freeze is not None:
                     await worker.ready(on_progress, on_found)
+                    if stop_writers is not None:
+                        await stop_writers()
+                        await trio.sleep(TIME_GRANULARITY_NS / SECOND_NS)  # Only then are their files at rest.
+                        await worker.send(msgspec.json.encode(await trio.to_thread.run_sync(_direct_writers)) + b"\n")
+                        await worker.ready(on_progress)
                     async with freeze():
                         assert worker.stdin is not None, "PIPE was requested"
                         await worker.stdin.aclose()
@@ -212,12 +231,16 @@ class LinuxSnapshotFiles:
         }
         return self._output_of(ARCHIVE_VOLUME(trees=trees))
 
-    def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
-        return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))
+    def changes(
+        self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
+    ) -> AsyncGenerator[bytes, None]:
+        return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present, left_out)))
 
-    async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+    async def rehearse_restore(
+        self, snapshot_id: str, folder: VolumeName | Folder, left_out: Sequence[str] = ()
+    ) -> None:
         async with user_paths.while_answering([self._tree(folder).source]), self._workers.limiter:
-            await self._workers.run(REHEARSE_RESTORE(**self._comparison(snapshot_id, folder, writable=True)))
+            await self._workers.run(REHEARSE_RESTORE(**self._comparison(snapshot_id, folder, left_out, writable=True)))
 
     async def find_unknown_owner(self, snapshot_id: str) -> str:
         if not UNPRIVILEGED:
@@ -225,14 +248,14 @@ class LinuxSnapshotFiles:
         async with self._workers.limiter:
             return await self._workers.run(FIND_UNKNOWN_OWNER(tree=self._files(snapshot_id)))
 
-    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder, left_out: Sequence[str] = ()) -> None:
         # After a crash, much can have changed since the request.
         if not isinstance(folder, Folder):
             await self.can_swap(folder)  # It refuses mounts inside the volume.
         elif await self.find_folder(folder.name) != folder:
             raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
         async with self._workers.limiter:
-            await self._workers.run(RESTORE_FOLDER(**self._comparison(snapshot_id, folder, writable=True)))
+            await self._workers.run(RESTORE_FOLDER(**self._comparison(snapshot_id, folder, left_out, writable=True)))
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
         with as_driver_error("restore volume"):
@@ -290,7 +313,10 @@ class LinuxSnapshotFiles:
         folder = None
         if isinstance(copy.source, Folder):
             folder = FolderFields(
-                path=copy.source.name, identity=copy.source.identity, limit_bytes=self._folder_bytes_max
+                path=copy.source.name,
+                identity=copy.source.identity,
+                limit_bytes=None if copy.has_any_size else self._folder_bytes_max,
+                left_out=list(copy.left_out),
             )
         previous = copy.from_snapshot_id
         if previous and not is_directory(self._files(previous).source):  # The log may be older than its removal.
@@ -303,13 +329,14 @@ class LinuxSnapshotFiles:
         return self._tree(copy.source), Bind(target, writable=True, shared_parent=parent), folder, sharing
 
     def _comparison(
-        self, snapshot_id: str, present: VolumeName | Folder, *, writable: bool = False
+        self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = (), *, writable: bool = False
     ) -> RevertFields[Mounted]:
         return {
             "snapshot": self._files(snapshot_id),
             "versions": self._versions(snapshot_id),
             "present": self._tree(present, writable=writable),
             "identity": present.identity if isinstance(present, Folder) else "",
+            "left_out": list(left_out),
             "boot_id": self._boot_id,
             "superblock_ids": _superblock_ids(),
         }

@@ -13,6 +13,8 @@ from engine.drivers.linux.supervisor.confinement.plans import IdMaps
 
 Tree = TypeVar("Tree")
 Fd = TypeVar("Fd")
+TIME_GRANULARITY_NS = 1_000_000_000
+"""A file that has changed within this time may change again without getting another time stamp."""
 
 
 class RootFields(TypedDict, Generic[Tree, Fd]):
@@ -480,12 +482,14 @@ class FolderFields(TypedDict):
     Attributes:
         path: The folder's path on the host, for messages.
         identity: What `libc.identity_of` must return for it, possibly followed by ` on ` and its file system.
-        limit_bytes: The disk space that its files may take.
+        limit_bytes: The disk space that its files may take; None for any amount.
+        left_out: The paths in the folder that are not copied, such as `/media`.
     """
 
     path: str
     identity: str
-    limit_bytes: int
+    limit_bytes: int | None
+    left_out: list[str]
 
 
 class SharingFields(TypedDict, Generic[Tree]):
@@ -528,12 +532,13 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
 
 
 class RevertFields(TypedDict, Generic[Tree]):
-    """A snapshot with its list of versions, if any, and the present tree with its identity, as in `FolderFields`."""
+    """A snapshot with its list of versions, if any, and the present tree. `FolderFields` describes the others."""
 
     snapshot: Tree
     versions: Tree
     present: Tree
     identity: str
+    left_out: list[str]
     boot_id: str
     superblock_ids: dict[str, int]
 
@@ -587,9 +592,11 @@ class MeasureFields(TypedDict, Generic[Tree]):
     """A path stands for all files of a tree, and a diff for the changed ones.
 
     With `allocated`, the files under a path count with the blocks that they take, not with their lengths.
+    `left_out` has, for each tree, the paths in it that do not count.
     """
 
     trees: list[Tree | DiffFields[Tree]]
+    left_out: list[list[str]]
     allocated: bool
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+from collections.abc import Collection, Iterable
 
 from engine.drivers.linux.storage.tasks.fields import DiffFields, MeasureFields
 from engine.drivers.linux.storage.tree.comparison import changed_size
@@ -18,33 +19,34 @@ _BLOCK_BYTES = 512
 
 def measure(fields: MeasureFields[str]) -> list[int]:
     """Return the size of each tree in bytes, or -1 if it cannot be read."""
-    return [_measured(tree, allocated=fields["allocated"]) for tree in fields["trees"]]
+    trees = zip(fields["trees"], fields["left_out"], strict=True)
+    return [_measured(tree, left_out, allocated=fields["allocated"]) for tree, left_out in trees]
 
 
-def _measured(tree: str | DiffFields[str], *, allocated: bool) -> int:
+def _measured(tree: str | DiffFields[str], left_out: list[str], *, allocated: bool) -> int:
     try:
         if isinstance(tree, str):
-            return tree_size(tree, allocated=allocated)
+            return tree_size(tree, left_out, allocated=allocated)
         return changed_size(tree["upper"], tree["lowers"])
     except OSError:
         return -1
 
 
-def tree_size(path: str, *, allocated: bool = False) -> int:
+def tree_size(path: str, left_out: Iterable[str] = (), *, allocated: bool = False) -> int:
     """Return the total size of a tree's files in bytes, counting hard links once; 0 if the tree is missing."""
     try:
         root = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
         return 0
     with closing_fd(root):
-        return _size_of(root, allocated=allocated)
+        return _size_of(root, frozenset(map(os.fsencode, left_out)), allocated=allocated)
 
 
-def _size_of(root: int, *, allocated: bool) -> int:
+def _size_of(root: int, left_out: Collection[bytes] = (), *, allocated: bool) -> int:
     total = 0
     seen = Table()
     with contextlib.suppress(DirectoryMovedError):
-        for _, status in entries_below(root):
+        for _, status in entries_below(root, left_out):
             if not stat.S_ISDIR(status.st_mode) and (status.st_nlink == 1 or seen.get(inode_of(status)) is None):
                 if status.st_nlink > 1:
                     seen[inode_of(status)] = b""

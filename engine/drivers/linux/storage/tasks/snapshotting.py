@@ -21,6 +21,7 @@ from engine.drivers.linux.storage.tar.writer import ExactWriter
 from engine.drivers.linux.storage.tasks.fields import (
     ArchiveVolumesFields,
     CopyVolumesFields,
+    DirectWriters,
     FolderFields,
     RevertFields,
     TreeFields,
@@ -41,8 +42,8 @@ _NAME_BYTES_MAX = 300
 def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
     """Copy trees, sync the copies, and return their sizes in bytes.
 
-    For live trees it reports ready after the first pass, waits for the end of stdin, makes the final pass, and reports
-    ready again.
+    For live trees it reports ready after the first pass. Each line of stdin, which is `DirectWriters` in JSON, repeats
+    that. At the end of stdin it makes the final pass, and reports ready again.
     """
     copied_bytes = 0
 
@@ -70,7 +71,8 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             keeps_reserve = takes_room or fields["room_bytes"] > 0
             reserve_bytes = _free_bytes(target) - fields["room_bytes"] if keeps_reserve else None
             check = partial(_check_limits, folder, target, reserve_bytes)
-            mirrors.append(Mirror(source, target, on_copied, previous, check, leases))
+            left_out = folder["left_out"] if folder else ()
+            mirrors.append(Mirror(source, target, on_copied, previous, check, leases, left_out))
             lists.append(_begin_versions(files, sharing["versions"], heading) if sharing else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
             _check_limits(folder, target, None, total_bytes)
@@ -80,22 +82,30 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
             raise TaskError("disk full", f"no space left on device: {amounts} beyond the disk's reserve")
         report(found={"total_bytes": new_bytes})
-        if live := fields["live"]:
+        live = fields["live"]
+        while live:
             for number, mirror in enumerate(mirrors):
                 copied = files.enter_context(open(f"{SCRATCH}/{number}", "w+b"))
                 mirror.first_pass(copied, live["listed_at_ns"], live["inodes"])
                 os.unlink(f"{SCRATCH}/{number}")
             leases.let_holders_release()
             report(ready=True)
-            os.read(0, 1)
+            live = _read_direct_writers()
         sizes = [mirror.final_pass(lines) for mirror, lines in zip(mirrors, lists, strict=True)]
     report(ready=True)
     libc.syncfs(fields["trees"][0][1])
     return sizes
 
 
+def _read_direct_writers() -> DirectWriters | None:
+    """Wait for the next line of stdin, and return None at its end."""
+    with open(0, "rb", closefd=False) as lines:  # The engine sends no further line before the next report.
+        writers: DirectWriters | None = json.loads(lines.readline() or "null")
+    return writers
+
+
 def _check_limits(folder: FolderFields | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
-    if folder is not None and size_bytes > folder["limit_bytes"]:
+    if folder is not None and folder["limit_bytes"] is not None and size_bytes > folder["limit_bytes"]:
         amounts = f"{size_bytes >> 20} MiB or more, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
         raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
     if reserve_bytes is not None and _free_bytes(target) < reserve_bytes:
@@ -122,7 +132,7 @@ def rehearse_restore(fields: RevertFields[str]) -> None:
     """Fail if the file system would refuse what `restore_folder` does."""
     if fields["identity"]:  # A volume has none.
         _check_identity(fields["present"], fields["identity"])
-    rehearse(fields["snapshot"], fields["present"])
+    rehearse(fields["snapshot"], fields["present"], fields["left_out"])
 
 
 def find_unknown_owner(fields: TreeFields[str]) -> str:
@@ -168,7 +178,7 @@ def _heading(fields: CopyVolumesFields[str] | RevertFields[str], tree: str) -> b
 def _reversion(files: ExitStack, fields: RevertFields[str]) -> Reversion:
     lines = _read_versions(files, fields["versions"])
     is_trusted = lines is not None and lines.readline() == _heading(fields, fields["present"])
-    return Reversion(fields["snapshot"], fields["present"], lines if is_trusted else None)
+    return Reversion(fields["snapshot"], fields["present"], lines if is_trusted else None, fields["left_out"])
 
 
 def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:

@@ -29,6 +29,7 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO, NamedTuple
 
 from engine.drivers.linux import libc
+from engine.drivers.linux.storage.tasks.fields import TIME_GRANULARITY_NS
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents, has_same_data, next_data
 from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.spilling import Table, file_of
@@ -53,7 +54,6 @@ SIZE_BYTES_MAX = 1 << 60
 """Sizes are stored in 64 bits, and on xfs a single file with a hole can fill them."""
 _SMALL_FILE_BYTES = 1 << 20
 """A smaller file is measured by its blocks, without opening it."""
-_TIME_GRANULARITY_NS = 1_000_000_000
 _DIRECT_WRITE_NS_MAX = 120 * 1_000_000_000
 """How long a write with O_DIRECT is taken to last at most. After this time, the kernel reports a task as hung."""
 _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
@@ -106,6 +106,7 @@ class Mirror:
         previous: Unchanged files become hard links to this copy.
         check: Called after each entry and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
         leases: The leases of all trees that are copied together.
+        left_out: Paths in the tree, such as `/media`, that are neither read in the source nor changed in the target.
     """
 
     def __init__(
@@ -116,7 +117,9 @@ class Mirror:
         previous: PreviousCopy | None = None,
         check: Callable[[int], None] = lambda _: None,
         leases: Leases | None = None,
+        left_out: Iterable[str] = (),
     ) -> None:
+        self._left_out = frozenset(map(os.fsencode, left_out))
         self._source = source
         self._target = target
         self._on_copied = on_copied
@@ -143,7 +146,7 @@ class Mirror:
         total_bytes = 0
         new_bytes = 0
         with opened(self._source) as source, suppress(DirectoryMovedError):
-            for path, status in entries_below(source):
+            for path, status in entries_below(source, self._left_out):
                 size = _bytes_to_copy(source, path, status) if seen.get(file_of(status)) is None else 0
                 if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                     seen[file_of(status)] = b""
@@ -152,7 +155,7 @@ class Mirror:
         return total_bytes, new_bytes
 
     def first_pass(self, lines: BinaryIO, at_ns: int, direct_inodes: Iterable[int]) -> None:
-        """Copy the files that are at rest, and list them in an empty file, which the final pass reads.
+        """Copy the files that are at rest, and list them in an empty file, which the next pass reads. Can be repeated.
 
         `direct_inodes` are the files that were open for writing with O_DIRECT at the time `at_ns`.
         """
@@ -160,7 +163,7 @@ class Mirror:
             if filesystem_type(source) not in _RELIABLE_TIMES:
                 self._leases.ask_below(self._source)
                 return
-        self._quiet_since_ns = min(at_ns, time.time_ns()) - _TIME_GRANULARITY_NS  # The clock may have been set back.
+        self._quiet_since_ns = min(at_ns, time.time_ns()) - TIME_GRANULARITY_NS  # The clock may have been set back.
         self._direct_inodes = frozenset(direct_inodes)
         libc.syncfs(self._source)
         with suppress(DirectoryMovedError):  # The final pass copies the rest.
@@ -177,7 +180,7 @@ class Mirror:
         self._first_names = Table()
         self._size_bytes = self._disk_bytes = 0
         is_final = self._quiet_since_ns is None
-        with opened(self._source) as source, opened(f"{self._target}/.") as target, Walk(source, target) as walk:
+        with opened(self._source) as source, opened(f"{self._target}/.") as target, self._walk(source, target) as walk:
             for name in walk:
                 try:
                     if name:
@@ -187,6 +190,9 @@ class Mirror:
                 except OSError as error:
                     if is_final or error.errno not in CHANGED_MEANWHILE:
                         raise
+
+    def _walk(self, source: int, target: int) -> Walk:
+        return Walk(source, target, left_out=self._left_out)
 
     def _entry(self, walk: Walk, name: bytes) -> None:
         source, target = walk.directories

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
 from typing import NamedTuple
@@ -44,10 +44,16 @@ class _Write(NamedTuple):
     """Whether the user or the group is one that the engine's user namespace does not have."""
 
 
-def rehearse(snapshot: str, present: str) -> None:
+def rehearse(snapshot: str, present: str, left_out: Iterable[str] = ()) -> None:
     """Raise OSError, with the path in the tree, for the first change that the present tree's file system refuses."""
     allowed = Table()
-    with opened(snapshot) as old, opened(present) as new, suppress(DirectoryMovedError), Walk(old, new) as walk:
+    skipped = frozenset(map(os.fsencode, left_out))
+    with (
+        opened(snapshot) as old,
+        opened(present) as new,
+        suppress(DirectoryMovedError),
+        Walk(old, new, left_out=skipped) as walk,
+    ):
         for name in walk:
             try:
                 for write in _writes_for_entry(walk, name) if name else _writes_for_directory(walk):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import BinaryIO
 
 from engine.drivers.linux.storage.tree.copying import can_set_attributes_of_links, copy_xattrs, has_same_data
@@ -25,8 +25,8 @@ from engine.drivers.linux.storage.tree.xattrs import NFS4_ACL_XATTR, is_data, li
 class Reversion(Mirror):
     """A mirror from a snapshot, with its `versions`, to the present tree. It leaves alone what is equal in both."""
 
-    def __init__(self, snapshot: str, present: str, versions: BinaryIO | None) -> None:
-        super().__init__(snapshot, present, lambda _: None)
+    def __init__(self, snapshot: str, present: str, versions: BinaryIO | None, left_out: Iterable[str] = ()) -> None:
+        super().__init__(snapshot, present, lambda _: None, left_out=left_out)
         self._unchanged = Versions(versions)
         self._kept = Table()
         """The present files with several names that have stayed, by inode. Each can stand for only one file."""
@@ -34,7 +34,7 @@ class Reversion(Mirror):
 
     def make_room(self) -> None:
         """Delete what was added or has grown. Otherwise a file that fills the disk would stop those before it."""
-        with opened(self._source) as snapshot, opened(self._target) as present, Walk(snapshot, present) as walk:
+        with opened(self._source) as snapshot, opened(self._target) as present, self._walk(snapshot, present) as walk:
             for name in filter(None, walk):
                 before, now = (status_of(directory, name) for directory in walk.directories)
                 if now is None:
@@ -46,7 +46,7 @@ class Reversion(Mirror):
 
     def changes(self) -> Iterator[tuple[str, bytes]]:
         """Yield `A`, `C` or `D` and the path of each entry that was added, changed or deleted since the snapshot."""
-        with opened(self._source) as snapshot, opened(self._target) as present, Walk(snapshot, present) as walk:
+        with opened(self._source) as snapshot, opened(self._target) as present, self._walk(snapshot, present) as walk:
             if _has_other_attributes(snapshot, present):
                 yield "C", b"/"
             for name in filter(None, walk):

@@ -11,7 +11,7 @@ import errno
 import heapq
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import groupby
 
@@ -60,10 +60,12 @@ class Walk:
 
     Args:
         *roots: Open directories, which stay the caller's.
+        left_out: Paths, such as b"/a/b", whose names are not yielded.
     """
 
-    def __init__(self, *roots: int) -> None:
+    def __init__(self, *roots: int, left_out: Collection[bytes] = ()) -> None:
         self.roots = roots
+        self._left_out = left_out
         self._levels = [_Level(roots)]
         self._parent = bytearray()
         self._name = b""
@@ -82,6 +84,8 @@ class Walk:
         while self._levels:
             name, self._listings = next(self._levels[-1].names, (b"", 0))
             self._name = name
+            if name and self._left_out and self.short_path in self._left_out:
+                continue
             yield name
             if not name:
                 self._leave()
@@ -140,9 +144,9 @@ class Walk:
         return directories
 
 
-def entries_below(root: int) -> Iterator[tuple[bytes | None, os.stat_result]]:
+def entries_below(root: int, left_out: Collection[bytes] = ()) -> Iterator[tuple[bytes | None, os.stat_result]]:
     """Yield the `Walk.short_path` and the status of each entry of a tree that may be changing."""
-    with Walk(root) as walk:
+    with Walk(root, left_out=left_out) as walk:
         for name in filter(None, walk):
             try:
                 status = os.lstat(name, dir_fd=walk.directories[0])
