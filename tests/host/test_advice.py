@@ -10,7 +10,7 @@ import pytest
 
 from tests.crash.stack import image_archive
 from tests.host.steps import MARKS, package
-from tests.support.guides import DOCS
+from tests.support.guides import DOCS, read_steps
 from tests.support.servers.systemd_host import SystemdHost, running_host
 
 pytestmark = MARKS
@@ -48,3 +48,32 @@ def test_redis_keeps_its_keys_when_it_gets_a_log_as_the_guide_says(host: Systemd
     write_project(host, command=f"redis-server --dir /data {flag}", **redis)
     host.out(f"{IN_ISHMAEL}; docker compose up --wait")
     assert host.out(f"{in_redis} redis-cli dbsize") == "1000"
+
+
+def test_a_second_database_starts_on_dockers_folder_neither_by_request_nor_at_a_boot(host: SystemdHost) -> None:
+    script = "[ -e /data/PG_VERSION ] || initdb /data; exec postgres -D /data -k /tmp"
+    health = {"test": "pg_isready -h /tmp", "interval": "1s", "start_period": "10m"}
+    write_project(host, command=["sh", "-c", script], user="nobody", stop_signal="INT", healthcheck=health)
+    sql = "docker compose exec db psql -Ath /tmp postgres -c"
+    add_rows = f"{sql} 'insert into orders select generate_series(1, 100)'"
+    host.out("cd /srv/shop; install -d -o nobody data; docker compose up --wait")
+    host.out(f"cd /srv/shop; {sql} 'create table orders (id int)'; {add_rows}")
+
+    refusal = host.run(f"{IN_ISHMAEL}; docker compose up -d").stdout
+    assert "Docker runs shop-db-1, of the same service, on /srv/shop/data" in refusal
+    # A stop alone lasts only until the boot.
+    host.out(f"cd /srv/shop; {add_rows}; docker compose stop; {IN_ISHMAEL}; docker compose up --wait; {add_rows}")
+    host.reboot()
+    host.wait_until(f"{IN_ISHMAEL}; docker inspect -f '{{{{.State.Error}}}}' shop-db-1 | grep 'Docker runs'")
+    host.out(f"cd /srv/shop; docker compose up --wait; {add_rows}")
+
+    host.out("\n".join((IN_ISHMAEL, *re.findall(r"`(docker .+?)`", refusal), "docker compose up --wait", add_rows)))
+    host.reboot()
+    host.wait_until(f"{IN_ISHMAEL}; {sql} 'select count(*) from orders' | grep -x 500")
+    assert host.out("docker ps -q") == ""
+
+    (turn_off,) = (step for step in read_steps(DOCS / "getting-started/install.md") if "compose stop" in step.text)
+    host.out(f"{IN_ISHMAEL}\n{turn_off.text}\nunset DOCKER_HOST; docker compose up -d --force-recreate")
+    host.reboot()
+    host.wait_until(f"cd /srv/shop; {sql} 'select count(*) from orders' | grep -x 500")
+    assert host.out(f"{IN_ISHMAEL}; docker ps -q") == ""

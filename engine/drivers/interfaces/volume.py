@@ -85,6 +85,13 @@ class Volumes(VolumeReader, Protocol):
         ...
 
 
+class DockerUse(NamedTuple):
+    """A container that Docker runs, by its name, and a folder to which it can write."""
+
+    container: str
+    folder: str
+
+
 class HostPaths(Protocol):
     """Sources of bind mounts, which belong to the user."""
 
@@ -100,6 +107,18 @@ class HostPaths(Protocol):
         """Return the mount points of file systems that do not answer within the timeout.
 
         It checks those that a request is waiting for, and network or FUSE file systems at or below `paths`.
+        """
+        ...
+
+    async def used_by_docker(self, service: str, folders: Collection[str]) -> DockerUse | None:
+        """Find a running container of a Docker on this host that can write to one of the folders, by any path.
+
+        Args:
+            service: Only containers of a Compose service with this name count, in whichever project.
+            folders: Files and system directories among them are ignored.
+
+        Returns:
+            None if there is none. Also if Docker's files cannot be read, which is logged.
         """
         ...
 

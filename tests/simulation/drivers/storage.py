@@ -302,6 +302,9 @@ class SimulatedHostPaths(Part):
     async def unresponsive(self, paths: object, timeout_s: float) -> list[str]:
         return []
 
+    async def used_by_docker(self, service: str, folders: object) -> None:
+        """A simulated host has no Docker."""
+
     async def ensure(self, path: str, *, create: bool) -> None:
         def ensure() -> None:
             if self.machine.folder_identities.get(path) == "":

@@ -59,9 +59,14 @@ def make_folder(path: str, roots: Sequence[str]) -> Folder:
     return folder
 
 
+def is_system_directory(path: str) -> bool:
+    """Return whether a normalized path belongs to the host's system, and not to one application."""
+    return path in _SYSTEM_DIRECTORIES or any(overlap(Folder(path), Folder(tree)) for tree in _SYSTEM_TREES)
+
+
 def _check_place(path: str, roots: Sequence[str]) -> None:
     """Refuse a path for where it leads. It need not exist."""
-    if path in _SYSTEM_DIRECTORIES or any(overlap(Folder(path), Folder(tree)) for tree in _SYSTEM_TREES):
+    if is_system_directory(path):
         raise _refusal(path, "it is a system directory")
     if (real_path := os.path.realpath(path)) != path:
         raise _refusal(path, f"its path has a symbolic link; if you mean {real_path}, use that path")

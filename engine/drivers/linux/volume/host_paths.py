@@ -9,8 +9,10 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
+from engine.drivers.interfaces.volume import DockerUse
 from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.volume import docker_containers
 from engine.drivers.linux.volume.relabelling import relabel
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd
@@ -30,6 +32,9 @@ class LinuxHostPaths:
 
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
         return await user_paths.unresponsive_mounts(paths, timeout_s)
+
+    async def used_by_docker(self, service: str, folders: Collection[str]) -> DockerUse | None:
+        return await docker_containers.find_use(service, folders)
 
     def _ensure(self, path: str, *, create: bool) -> None:
         problem = _problem_of_source(path)

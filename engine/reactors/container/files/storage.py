@@ -11,13 +11,17 @@ from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import ChainID, ContainerID, VolumeName
+from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, RootFilesystems
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
+from engine.lib.errors import Reason, Rejected
+from engine.planning.snapshot import sources_of
 from engine.planning.volume import mount_options
 from engine.reactors.container.output.log_spec import log_paths
 from engine.reactors.placements import CONTAINER_FOLDERS
@@ -80,7 +84,11 @@ class ContainerStorage:
         )
 
     async def prepare_mounts(self, state: ContainerState) -> tuple[MountPoint, ...]:
-        """Prepare every mount's source: mount volumes, and create missing bind sources."""
+        """Prepare every mount's source: mount volumes, and create missing bind sources.
+
+        Raises:
+            Rejected: Docker runs the same service on one of the folders.
+        """
         await self.mounts.wait_for_data(state)
         for point in state.mounts:
             if point.type == "volume":
@@ -91,7 +99,27 @@ class ContainerStorage:
                     await self._paths.check_propagation(point.source, point.propagation)
             elif point.layers:
                 await self.unpack_image(point.layers)
+        await self._check_not_used_by_docker(state)
         return self.sources(state.mounts)
+
+    async def _check_not_used_by_docker(self, state: ContainerState) -> None:
+        """Refuse a second instance of a service on its data. A database's lock file does not work across containers.
+
+        The refusal is not transient: a restart policy that kept trying would get in while Docker replaces its own.
+        """
+        service = (state.config.labels or {}).get(SERVICE_LABEL)
+        if not service:
+            return
+        writable = sources_of(state, self._store.views, writable=True)
+        folders = [data.name for data in writable if isinstance(data, Folder)]
+        if folders and (use := await self._paths.used_by_docker(service, folders)):
+            docker = "docker -H unix:///run/docker.sock"
+            raise Rejected(
+                Reason.CONFLICT,
+                f"container {state.name} is not started: Docker runs {use.container}, of the same service, on "
+                f"{use.folder}, and two of them would damage the data. Give this one a folder of its own, or turn "
+                f"Docker's off with `{docker} update --restart no {use.container}` and `{docker} stop {use.container}`",
+            )
 
     async def unpack_image(self, chain: Sequence[ChainID]) -> None:
         """Create the files of an image that a build has left packed."""
