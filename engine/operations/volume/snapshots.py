@@ -58,6 +58,7 @@ from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.printable import printable
 from engine.operations.volume.restores import InPlaceRestore, Restore, Sizes, SwapRestore
 from engine.planning.container.status import is_stopped
+from engine.planning.container.stop_advice import how_to_stop
 from engine.planning.snapshot import (
     check_own_files,
     check_snapshot_name,
@@ -173,7 +174,7 @@ class SnapshotOperations:
                 data = source_of(point, views)
                 if isinstance(data, Folder) and overlap(real := Folder(await self._files.real_path(data.name)), folder):
                     if is_within(real, folder) or not (may_pause and self._reactor.freezer.can_pause):
-                        raise _in_use(folder, other.name)
+                        raise _in_use(folder, other)
                     inside = posixpath.relpath(folder.name, posixpath.join(real.name, point.subpath))
                     await self._check_closed(other, posixpath.normpath(posixpath.join(point.destination, inside)))
                     above[other.container_id] = other
@@ -184,7 +185,7 @@ class SnapshotOperations:
         pids = await self._meter.processes(state.container_id) if state.alive else ()
         if path := await self._processes.file_in_use(pids, folder):
             problem = f"container {state.name} has {printable(path)} mapped or open for writing"
-            raise Rejected(Reason.CONFLICT, f"{problem}: stop it first")
+            raise Rejected(Reason.CONFLICT, f"{problem}: {how_to_stop(state)}")
 
     async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
         """Yield a line of JSON for each file that has changed since a snapshot."""
@@ -537,7 +538,7 @@ class SnapshotOperations:
     def _check_unused(self, sources: Iterable[Data], paused: Collection[str] = ()) -> None:
         for data, user in users_of(self._store, sources):
             if (user.alive or user.starting) and not (user.container_id in paused and user.status is Status.PAUSED):
-                raise _in_use(data, user.name)
+                raise _in_use(data, user)
 
     async def _swap(
         self, requests: Sequence[CreateSnapshot], sizes: Sizes, cause: Cause, *first: Command, keep: bool = True
@@ -585,8 +586,8 @@ def _swapped(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
     return [each for each in restores if not each.is_in_place]
 
 
-def _in_use(data: Data, container: str) -> Rejected:
-    return Rejected(Reason.CONFLICT, f"{data.kind} {data.name} is in use: stop container {container} first")
+def _in_use(data: Data, container: ContainerState) -> Rejected:
+    return Rejected(Reason.CONFLICT, f"{data.kind} {data.name} is in use: {how_to_stop(container)}")
 
 
 @contextmanager

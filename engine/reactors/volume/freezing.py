@@ -23,6 +23,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.volume.folders import Data, Folder, parse_data
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
+from engine.planning.container.stop_advice import how_to_stop
 from engine.planning.snapshot import failure_of_restore, writes_to
 
 RELEASE_S = 10.0
@@ -41,10 +42,10 @@ class Freezer:
 
     def check(self, sources: Iterable[Data]) -> None:
         """Raise Rejected if containers write to these volumes or folders, and this engine cannot pause them."""
-        running = sorted({writer.name for writer in self._writers(sources) if writer.alive})
+        running = [writer for writer in self._writers(sources) if writer.alive]
         if running and not self.can_pause:
-            message = f"an engine without cgroups cannot pause containers: stop {', '.join(running)} first"
-            raise Rejected(Reason.NOT_IMPLEMENTED, message)
+            advice = "; ".join(sorted(set(map(how_to_stop, running))))
+            raise Rejected(Reason.NOT_IMPLEMENTED, f"an engine without cgroups cannot pause containers: {advice}")
 
     @asynccontextmanager
     async def frozen(self, snapshots: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import re
+import shlex
 import socket
 import tempfile
 import threading
@@ -21,7 +22,7 @@ from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.plugins.servers import Stub
 from tests.support.servers.registry import running_registry
-from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
+from tests.support.services import HEALTHY, REMOVAL_S, ask, container, create, leftovers, remove_all, running, tasks
 
 pytestmark = [pytest.mark.root, pytest.mark.core]
 
@@ -359,3 +360,24 @@ def test_following_the_logs_of_a_task_ends_with_it(node: Engine) -> None:
         node.touch_to_exit(container(task), "/end")
         assert b"last" in response.read()
     assert node.out("service", "logs", "-f", "--raw", task["ID"]).split() == ["first", "last"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["replicated", "global"])
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+def test_a_service_comes_back_on_restored_data_if_the_advice_is_followed(node: Engine, mode: str, order: str) -> None:
+    install_cli_plugins(node)
+    volume = f"{mode}-{order}"
+    flags = (f"--mode={mode}", f"--update-order={order}", "--update-monitor=1ms", "--restart-condition=on-failure")
+    create(node, "db", *flags, f"--mount=src={volume},dst=/data")
+    before = container(running(node, "db", 1)[0])
+    node.cli("exec", before, "sh", "-c", "seq 100 >/data/rows")
+    node.cli("snapshot", "create", "--name", "monday", volume)
+    node.cli("exec", before, "rm", "/data/rows")
+    restore = ("snapshot", "restore", f"{volume}@monday")
+    stop, resume = re.findall(r"`docker (.+?)`", node.cli(*restore, check=False).stderr)
+
+    node.cli(*shlex.split(stop))
+    node.wait_for(lambda: node.cli(*restore, check=False).returncode == 0, REMOVAL_S)
+    node.cli(*shlex.split(resume.replace("=N", "=1")), "--detach")
+    assert node.out("exec", container(running(node, "db", 1)[0]), "grep", "-c", ".", "/data/rows") == "100"

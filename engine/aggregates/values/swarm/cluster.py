@@ -76,6 +76,9 @@ def refused(code: str, message: str) -> Rejected:
     return Rejected(_REASONS.get(code, Reason.SYSTEM), f"rpc error: code = {code} desc = {message}")
 
 
+NODE_LABEL = "com.docker.swarm.node.id"
+SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
+TASK_NAME_LABEL = "com.docker.swarm.task.name"
 TASK_LABEL = "com.docker.swarm.task.id"
 """The label that has the task's id on a task's container."""
 OUT_OF_SEQUENCE = "update out of sequence"

@@ -28,8 +28,10 @@ from engine.aggregates.values.container.config import (
 )
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
-from engine.aggregates.values.swarm.cluster import SECOND_NS
+from engine.aggregates.values.swarm.cluster import NODE_LABEL as NODE_LABEL
+from engine.aggregates.values.swarm.cluster import SECOND_NS, SERVICE_NAME_LABEL
 from engine.aggregates.values.swarm.cluster import TASK_LABEL as TASK_LABEL
+from engine.aggregates.values.swarm.cluster import TASK_NAME_LABEL as TASK_NAME_LABEL
 from engine.aggregates.values.swarm.service import (
     Amounts,
     Confinement,
@@ -49,8 +51,6 @@ from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.templates import TaskTemplates
 
 SERVICE_LABEL = "com.docker.swarm.service.id"
-TASK_NAME_LABEL = "com.docker.swarm.task.name"
-NODE_LABEL = "com.docker.swarm.node.id"
 
 
 def task_of(container: ContainerState) -> TaskID:
@@ -174,7 +174,7 @@ def container_request(
             NODE_LABEL: task.node_id,
             SERVICE_LABEL: task.service_id,
             TASK_LABEL: task.id,
-            "com.docker.swarm.service.name": spec.name,
+            SERVICE_NAME_LABEL: spec.name,
             "com.docker.swarm.task": "",
             TASK_NAME_LABEL: task.name_in(spec.name),
         },

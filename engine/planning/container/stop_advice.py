@@ -1,0 +1,28 @@
+"""Says how a person stops a container for a while, which depends on who owns it. Pure."""
+
+from __future__ import annotations
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
+from engine.aggregates.values.swarm.cluster import NODE_LABEL, SERVICE_NAME_LABEL, TASK_LABEL, TASK_NAME_LABEL
+
+
+def how_to_stop(state: ContainerState) -> str:
+    """Return advice without a full stop, such as `stop container db first`."""
+    labels = state.config.labels or {}
+    if TASK_LABEL in labels and (service := labels.get(SERVICE_NAME_LABEL)):
+        # After `docker stop`, the swarm replaces the task at once, or with some restart policies never.
+        node_id = labels.get(NODE_LABEL, "")
+        is_global = labels.get(TASK_NAME_LABEL, "").startswith(f"{service}.{node_id}.")
+        if is_global:
+            stop = f"docker service update -d --constraint-add 'node.id!={node_id}' {service}"
+            resume = f"`docker service update --constraint-rm 'node.id!={node_id}' {service}`"
+        else:
+            stop = f"docker service scale {service}=0"
+            resume = f"`docker service scale {service}=N`, where N is its present number of replicas"
+        return f"container {state.name} is a task, so first run `{stop}` on a manager, and afterwards {resume}"
+    if labels.keys() & ORCHESTRATOR_LABELS:
+        return f"have the orchestrator of container {state.name} stop it first"
+    if state.host.auto_remove:
+        return f"container {state.name} must end first, which deletes it and its anonymous volumes (--rm)"
+    return f"stop container {state.name} first"
