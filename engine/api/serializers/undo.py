@@ -8,6 +8,7 @@ from engine.aggregates.kept import KeptState
 from engine.api.serializers.times import rfc3339_nano
 from engine.operations.undo.requests import Outcome
 from engine.planning.actors import program_of, user_of
+from engine.planning.rollback.targets import projects_needing
 from engine.planning.undo.limits import Sizes, sizes_of
 from engine.planning.undo.removals import Removal
 from engine.projections.views import Views
@@ -59,3 +60,13 @@ def usage(views: Views) -> tuple[int, int]:
     """Return the number of objects that can be restored, and the bytes that are known to be kept for them."""
     records = views.kept.listed()
     return sum(record.is_restorable for record in records), sum(sizes_of(records, views.images).values())
+
+
+def forgettable(views: Views) -> tuple[int, int]:
+    """Like `usage`, but only for what `docker undo --forget --all` frees. That leaves what a rollback needs."""
+    needed_ids = projects_needing(views)
+    records = views.kept.listed()
+    freed = [record for record in records if record.kept_id not in needed_ids]
+    needed = [record for record in records if record.kept_id in needed_ids]
+    sizes = sizes_of([*freed, *needed], views.images)  # A shared layer counts for the last record that holds it.
+    return sum(record.is_restorable for record in freed), sum(sizes.get(record.kept_id, 0) for record in freed)

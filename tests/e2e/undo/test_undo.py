@@ -376,3 +376,14 @@ def test_a_sparse_file_counts_with_the_space_that_it_takes(engine: Engine) -> No
     engine.post("/undo/restore")
     with image.open("rb") as file:
         assert file.read(11) == b"boot sector"
+
+
+def test_info_counts_only_what_its_advice_frees(engine: Engine) -> None:
+    for command in ("one", "two"):  # The first container stays kept, for a rollback.
+        engine.cli("rm", "-f", "web", check=False)
+        engine.cli("run", "-d", "--name", "web", "busybox", "sh", "-c", f"sleep 1000; {command}")
+    engine.cli("volume", "rm", engine.out("volume", "create", "unused"))
+    assert dict(engine.json("/info")["DriverStatus"])["Kept for undo"].startswith("1 object,")
+    engine.forget()
+    assert engine.json("/system/df")["UndoUsage"]["TotalCount"] == 1
+    assert "Kept for undo" not in dict(engine.json("/info")["DriverStatus"])

@@ -91,7 +91,7 @@ def blueprint(
             problems=(*(condition.sentence for condition in conditions()), *invalid, *undo_warnings()),
             devices=tuple(cdi.by_name(specifications)),
             swarm=swarm_document,
-            kept=undo_serializers.usage(store.views),
+            kept=undo_serializers.forgettable(store.views),
         )
         return json_response(serializers.info(facts, current_request().api_version))
 
