@@ -149,6 +149,14 @@ def given(arguments: argparse.Namespace, document: Mapping[str, object]) -> dict
     return values
 
 
+def is_default(key: str, value: object) -> bool:
+    """Return whether the engine behaves as a value of `given` says if the key is not set."""
+    option = _BY_KEY.get(key)
+    if option is None:
+        return False
+    return getattr(DaemonConfig(), option.field) == value if option.implemented else option.accepts(value)
+
+
 def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:
     """Return the function that reads the configuration again.
 
@@ -223,7 +231,7 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
     if unknown:
         errors.append(f"the following directives don't match any configuration option: {', '.join(unknown)}")
     conflicts = [
-        f"{option.key}: (from flag: {_redacted(flags[option.flag])}, from file: {_redacted(from_file[option.key])})"
+        f"{option.key}: (from flag: {redacted(flags[option.flag])}, from file: {redacted(from_file[option.key])})"
         for option in OPTIONS
         if option.flag in flags and option.key in from_file and option.kind is not Kind.RUNTIMES
     ]
@@ -298,7 +306,7 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         value = READERS[option.kind](source)
     except (ValueError, TypeError, KeyError, msgspec.ValidationError) as error:
         reason = without_password(str(error))
-        text = HIDDEN if option.kind is Kind.WEBHOOKS else _redacted(source)
+        text = HIDDEN if option.kind is Kind.WEBHOOKS else redacted(source)
         raise ConfigError(f'invalid value "{text}" for {option.name}: {reason}') from error
     if option.kind is Kind.FEATURES and any(value.get(name) for name in ABSENT_FEATURES):
         absent = f"{' and '.join(ABSENT_FEATURES)} are not implemented"
@@ -357,7 +365,7 @@ def _cgroup_driver(options: Sequence[str]) -> str:
     return driver
 
 
-def _redacted(value: object) -> str:
+def redacted(value: object) -> str:
     """Format a value for a message: without passwords in URLs, and without the secrets of log servers."""
     if isinstance(value, dict):
         value = {key: HIDDEN if is_secret(str(key)) else inner for key, inner in value.items()}

@@ -119,7 +119,7 @@ def test_nothing_is_lost_without_force_and_a_failed_migration_continues(host: Sy
     host.out("docker run -d --rm --init --name job -v /scratch busybox sleep 9999")
     refused = host.run("ishmaeld migrate")
     assert (refused.returncode, refused.stdout.count("Warning:")) == (1, 4), refused.stdout
-    assert "dockerd's flag --label is missing" in refused.stdout
+    assert """dockerd's flag --label is ["own=1"], and is missing""" in refused.stdout
     host.out("docker exec job true; docker -H unix:///run/ishmael.sock volume create app_data")
     assert "Ishmael already has volume app_data" in host.run("ishmaeld migrate --force").stdout
     host.out("docker -H unix:///run/ishmael.sock volume rm app_data")

@@ -154,7 +154,8 @@ def test_a_refusal_names_the_missing_runtime_and_the_same_settings_need_no_force
             ip link add lan up type bridge; ip address add 10.55.0.1/24 dev lan; systemctl restart docker
             docker run -d --init --runtime gpu busybox sleep 9999""")
         host.install(package(1))
-        assert "runtimes of /etc/docker/daemon.json is missing" in host.run("ishmaeld migrate --dry-run").stdout
+        refusal = host.run("ishmaeld migrate --dry-run").stdout
+        assert re.search(r"runtimes of /etc/docker/daemon.json is .*gpu.*, and is missing", refusal)
         for key, value in settings.items():
             configure(host, key, value)
         host.out("ishmaeld migrate --dry-run")

@@ -1,6 +1,6 @@
 """Compares the settings of the running dockerd with Ishmael's: its flags, its file, and its version's defaults.
 
-No sentence has a value, because values may be secret.
+Sentences have no secrets, and no values of unknown settings, which may be secret.
 """
 
 from __future__ import annotations
@@ -12,10 +12,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from engine.aggregates.container.log_options import split_secrets
 from engine.cli.migration import settings
 from engine.cli.migration.docker_root import Document
 from engine.config import options
 from engine.config.option_table import OPTIONS
+from engine.config.options import HIDDEN
 
 _DEFAULT_FILE = "/etc/docker/daemon.json"
 _ONLY_FOR_DOCKERD = ("containerd", "data-root", "exec-root", "pidfile", "storage-driver")
@@ -68,9 +72,13 @@ class DockerSettings:
         for key, value in self.values.items():
             is_usual_socket = key == "hosts" and _USUAL_HOSTS.issuperset(value or ())
             is_irrelevant = key in _ONLY_FOR_DOCKERD or is_usual_socket or value == {"containerd-snapshotter": True}
-            if own.get(key) != value and not is_irrelevant:
-                difference = "has another value" if key in own else "is missing"
-                yield f"{key} of {self.origins[key]} {difference} in Ishmael's daemon.json"
+            if is_irrelevant or (own[key] == value if key in own else options.is_default(key, value)):
+                continue
+            dockers = f"{key} of {self.origins[key]} is {shown(key, value)}"
+            if key in own:
+                yield f"{dockers}, but Ishmael's daemon.json has {shown(key, own[key])}"
+            else:
+                yield f"{dockers}, and is missing in Ishmael's daemon.json"
 
     def lost_proxies(self, own: Mapping[str, object], docker_info: Document, own_info: Document) -> Iterator[str]:
         """Yield a sentence for each proxy that only dockerd has in its environment."""
@@ -95,3 +103,13 @@ class DockerSettings:
             for key, effect in effects.items()
             if key not in own and key not in self.values
         }
+
+
+def shown(key: str, value: object) -> str:
+    """Return a value of `options.given` for a message."""
+    if not any(option.key == key for option in OPTIONS):
+        return "set"
+    if key == "log-opts" and isinstance(value, dict):
+        public, secret = split_secrets({name: str(inner) for name, inner in value.items()})
+        value = public | dict.fromkeys(secret, HIDDEN)
+    return options.redacted(msgspec.json.decode(msgspec.json.encode(value)))  # As in the file: a tuple is a list.

@@ -39,7 +39,7 @@ from engine.cli.migration.client import (
     texts,
 )
 from engine.cli.migration.docker_root import Document
-from engine.cli.migration.docker_settings import DockerSettings
+from engine.cli.migration.docker_settings import DockerSettings, shown
 from engine.cli.migration.importer import Importer
 from engine.cli.migration.plan import Plan, make_plan
 from engine.cli.migration.progress import FILE, Progress, Step, save, upgrade_records
@@ -233,6 +233,9 @@ class _Forward(_Migration):
             source = await DockerObjects.read_confirmed(progress.root, self._launcher, docker)
             own = settings.read(self._settings_file)
             progress.settings = dict(settings.for_migration(own, self._config, source.default_network, info))
+            dockers = DockerSettings.of_process(Path("/proc", units.show("docker.service", "MainPID")))
+            log_changes = settings.for_logs(own, dockers.values)
+            progress.settings |= log_changes
             own = settings.changed(own, progress.settings)
             config = options.with_text(self._arguments, json.dumps(own))
             plan = await make_plan(source, config, docker, ishmael, allows_other_disk=self._arguments.allow_other_disk)
@@ -240,7 +243,11 @@ class _Forward(_Migration):
             moving = sorted({*progress.containers, *containers.running(await containers.inspect_all(docker))})
             plan.warnings += await checks.losses(docker, progress.units)
             plan.warnings += docker_leftovers.lost_with(source.bridges)
-            await _compare_settings(plan, options.given(self._arguments, own), docker, ishmael)
+            plan.notes += (
+                f"Ishmael gets Docker's {key}, {shown(key, new)}, in place of the installation's {shown(key, old)}"
+                for key, (old, new) in log_changes.items()
+            )
+            await _compare_settings(plan, dockers, options.given(self._arguments, own), docker, ishmael)
             _check_movable(moving, plan, await inspect(ishmael, _DEFAULT_NETWORK) if progress.settings else {})
         say(*(f"Note: {note}" for note in plan.notes))
         self._confirm([*progress.units, *moving], plan.warnings)
@@ -527,11 +534,14 @@ async def _copy_back(copy: volumes.CopyBack) -> None:
 
 
 async def _compare_settings(
-    plan: Plan, own: Mapping[str, object], docker: httpx.AsyncClient, ishmael: httpx.AsyncClient
+    plan: Plan,
+    dockers: DockerSettings,
+    own: Mapping[str, object],
+    docker: httpx.AsyncClient,
+    ishmael: httpx.AsyncClient,
 ) -> None:
     """Add to the plan how the running dockerd differs from Ishmael, whose settings are from `options.given`."""
     info = await get(docker, "/info")
-    dockers = DockerSettings.of_process(Path("/proc", units.show("docker.service", "MainPID")))
     plan.warnings += dockers.lost(own)
     plan.warnings += dockers.lost_proxies(own, info, await get(ishmael, "/info"))
     plan.warnings += (

@@ -23,6 +23,8 @@ _BESIDE_DOCKER = {
     _POOLS: [{"base": "10.213.0.0/16", "size": 24}, {"base": "10.214.0.0/15", "size": 24}],
 }
 """What the installation writes. Any other value is the user's choice."""
+_LOG_ROTATION = {"max-size": "10m", "max-file": "5"}
+"""The `log-opts` that the installation writes."""
 Changes = Mapping[str, tuple[Any, Any]]
 """The value of each key before and after; None for a key that is not in the file."""
 
@@ -47,6 +49,14 @@ def for_migration(own: Document, config: DaemonConfig, default_network: Document
             if is_free:
                 new[key] = f"{pool['Gateway']}/{pool['Subnet'].partition('/')[2]}"
     return {key: (own.get(key), value) for key, value in new.items()}
+
+
+def for_logs(own: Document, dockers: Mapping[str, Any]) -> Changes:
+    """Return the change that gives Ishmael the `log-opts` that were set for Docker, in place of the installation's."""
+    has_default_driver = all(values.get("log-driver", "json-file") == "json-file" for values in (own, dockers))
+    wanted = dockers.get("log-opts")
+    is_replaced = has_default_driver and own.get("log-opts") == _LOG_ROTATION and wanted and wanted != _LOG_ROTATION
+    return {"log-opts": (_LOG_ROTATION, wanted)} if is_replaced else {}
 
 
 def changed(document: Document, changes: Changes) -> Document:

@@ -34,7 +34,7 @@ from engine.cli.migration import (
 from engine.cli.migration.client import remove
 from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.cli.migration.docker_root import DockerRoot
-from engine.cli.migration.docker_settings import DockerSettings
+from engine.cli.migration.docker_settings import DockerSettings, shown
 from engine.cli.migration.places import Places
 from engine.cli.migration.reading import describe_root, fingerprint
 from engine.cli.migration.source import DockerObjects
@@ -365,7 +365,7 @@ def test_the_installation_writes_the_settings_that_a_migration_ends() -> None:
     assert json.loads(f"{{{written}}}") == settings._BESIDE_DOCKER
 
 
-def test_flags_and_keys_that_only_docker_has_are_named_without_their_values(tmp_path: Path) -> None:
+def test_flags_and_keys_that_only_docker_has_are_named_without_their_secrets(tmp_path: Path) -> None:
     file = {"data-root": "/d", "proxies": {"http-proxy": "http://u:secret@p"}, "mtu": 1400, "icc": False}
     (tmp_path / "cwd").mkdir()
     (tmp_path / "cwd/other.json").write_text(json.dumps(file))
@@ -375,6 +375,32 @@ def test_flags_and_keys_that_only_docker_has_are_named_without_their_values(tmp_
     lines = list(DockerSettings.of_process(tmp_path).lost(own))
     assert [line.split()[0] for line in lines] == ["--odd", "http-proxy", "mtu", "no-new-privileges", "dns"]
     assert "secret" not in "".join(lines)
+
+
+def test_the_values_in_effect_are_compared_and_both_are_shown() -> None:
+    no_flags = options.parser().parse_args([])
+    defaults = {"log-driver": "json-file", "icc": True, "raw-logs": True}
+    others = {"mtu": 1400, "log-opts": {"splunk-token": "secret", "of-a-plugin": "secret"}, "unknown": "secret"}
+    values = options.given(no_flags, defaults | others)
+    dockers = DockerSettings(values, dict.fromkeys(values, "the file"), ())
+    mtu, log_opts, unknown = dockers.lost(options.given(no_flags, {"mtu": 1300}))
+    assert mtu == "mtu of the file is 1400, but Ishmael's daemon.json has 1300"
+    assert "secret" not in log_opts + unknown
+    assert shown("labels", ("site=berlin",)) == '["site=berlin"]'
+    assert "secret" not in shown("labels", ("splunk-token=secret",))
+    assert any(
+        "is json-file, but Ishmael's daemon.json has local" in line for line in dockers.lost({"log-driver": "local"})
+    )
+
+
+def test_dockers_log_options_replace_only_those_of_the_installation() -> None:
+    script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
+    installed = {"log-opts": json.loads(script.partition('"log-opts": ')[2].partition(",\n")[0])}
+    dockers = {"log-opts": {"max-size": "100m"}}
+    assert settings.changed(installed, settings.for_logs(installed, dockers)) == dockers
+    assert not settings.for_logs(installed, {})
+    assert not settings.for_logs(installed, {"log-driver": "journald", "log-opts": {"tag": "shop"}})
+    assert not settings.for_logs({"log-opts": {"max-size": "1m"}}, dockers)
 
 
 def test_a_default_is_named_if_that_version_of_docker_has_another_and_nobody_has_set_it() -> None:
