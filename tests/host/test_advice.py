@@ -77,3 +77,39 @@ def test_a_second_database_starts_on_dockers_folder_neither_by_request_nor_at_a_
     host.reboot()
     host.wait_until(f"cd /srv/shop; {sql} 'select count(*) from orders' | grep -x 500")
     assert host.out(f"{IN_ISHMAEL}; docker ps -q") == ""
+
+
+def test_after_an_update_and_the_way_back_docker_runs_the_newer_image(host: SystemdHost) -> None:
+    def make_image(version: int) -> None:
+        host.out(
+            f"docker run --name new busybox sh -c 'echo {version} >/version'; docker commit new app; docker rm new"
+        )
+
+    # Each version migrates the data, and refuses that of a later one.
+    script = "[ $(cat /data/schema || echo 0) -le $(cat /version) ] && cp /version /data/schema && exec sleep 9999"
+    service = {"image": "app", "init": True, "restart": "always", "command": ["sh", "-c", script.replace("$", "$$")]}
+    project = {"services": {"app": {**service, "volumes": ["data:/data"]}}, "volumes": {"data": {}}}
+    host.write("/srv/shop/compose.yaml", json.dumps(project))
+    host.write("/etc/docker/daemon.json", json.dumps({"log-driver": "json-file", "log-opts": {"max-size": "50m"}}))
+    host.out("systemctl restart docker; docker rmi shop; docker -H unix:///run/ishmael.sock rmi shop")
+    make_image(1)
+    host.out("cd /srv/shop; docker compose up -d; docker compose exec app sh -c 'seq 100 >/data/rows'")
+    assert """Ishmael gets Docker's log-opts, {"max-size": "50m"}""" in host.out("ishmaeld migrate")
+    host.out(
+        "cp /usr/share/doc/ishmael/ishmael-update@.* /etc/systemd/system; systemctl enable ishmael-update@shop.timer"
+    )
+    host.out("docker run -d --init --name other app sleep 9999")
+    make_image(2)
+    host.out("cd /srv/shop; docker compose up -d; docker compose exec app sh -c 'seq 100 >>/data/rows'")
+    refusal = host.run("ishmaeld migrate-back --force").stdout
+    assert "other and shop-app-1 have different images under the name app:latest" in refusal
+    host.out("docker tag $(docker inspect -f {{.Image}} other) app:1; docker rm -f other")
+    host.out("docker run -d --init --name other app:1 sleep 9999")
+
+    output = host.out("ishmaeld migrate-back --force")
+    host.out("\n".join(("cd /srv/shop", *re.findall(r"`((?:docker|systemctl) .+?)`", output))))
+    assert host.out("docker exec shop-app-1 sh -c 'cat /version; wc -l </data/rows'").split() == ["2", "200"]
+    (former,) = re.findall(r"image app:latest: Docker's former one is now (\S+)", output)
+    assert host.out(f"docker run --rm {former} cat /version; docker run --rm app:1 cat /version").split() == ["1", "1"]
+    assert host.run("systemctl is-enabled ishmael-update@shop.timer").stdout == "disabled\n"
+    assert host.out("find /var/lib/ishmael -name 'migration*'") == ""

@@ -14,7 +14,7 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import httpx
@@ -24,7 +24,7 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef, ReportImport
-from engine.cli.migration import checks, conflicts, containers, copies, settings, trees, units, volumes
+from engine.cli.migration import checks, conflicts, containers, copies, newer_images, settings, trees, units, volumes
 from engine.cli.migration.client import (
     FAILURES,
     check_engine,
@@ -149,12 +149,8 @@ class _Migration(abc.ABC):
             units.start(existing)
 
     async def _start_all(self, progress: Progress, *, gives_up_failures: bool) -> None:
-        try:
+        with _acceptable_with_force(is_accepted=gives_up_failures):
             await self._start_containers(progress)
-        except ConfigError as error:
-            if not gives_up_failures:
-                raise ConfigError(f"{error}. With --force, the next attempt accepts that") from error
-            say(f"Warning: {error}")
 
     def _confirm(self, restarted: Sequence[str], losses: Sequence[str]) -> None:
         say(f"To stop and start again: {', '.join(restarted) or 'nothing'}")
@@ -347,8 +343,11 @@ class _Back(_Migration):
             await self._plan_back(progress)
             progress.step = Step.STOP_ISHMAEL
         if self._arguments.dry_run:
-            say("Nothing was changed.")
+            say(*_about_timers(), "Nothing was changed.")
             return
+        if progress.step is Step.STOP_ISHMAEL:
+            async with _ishmael() as ishmael:
+                await newer_images.save(ishmael, progress.newer_images, self._data_root)
         self._save(progress, progress.step)
         gives_up = progress.step is Step.GIVE_UP
         if gives_up:
@@ -358,12 +357,23 @@ class _Back(_Migration):
             await self._hand_over(progress)
         self._save(progress, Step.START_DOCKER)
         units.start_docker()
+        await self._load_images(progress, gives_up_failures=gives_up_failures)
         await self._start_all(progress, gives_up_failures=gives_up_failures)
         self._file.unlink()
+        newer_images.discard(self._data_root)
         if gives_up:
             say("Docker is back, and the attempt is given up.")
         else:
             say(f"Docker is back. What was imported stays in {self._data_root}, and does not start by itself.")
+            if progress.newer_images:
+                say("To use the images that were copied back, run `docker compose up -d` in their projects now.")
+            say(*_about_timers())
+
+    async def _load_images(self, progress: Progress, *, gives_up_failures: bool) -> None:
+        async with connect(units.DOCKER_SOCKET) as docker:
+            for tag, image_id in progress.newer_images.items():
+                with _acceptable_with_force(is_accepted=gives_up_failures):
+                    await newer_images.load(docker, tag, image_id, self._data_root)
 
     async def _can_give_up(self, progress: Progress) -> bool:
         """Whether nobody has used what an unfinished import has added. That can also happen between two attempts."""
@@ -409,10 +419,13 @@ class _Back(_Migration):
                 losses = [*await checks.losses(ishmael, progress.units), *checks.left_in_ishmael(own, progress.images)]
                 source = await DockerObjects.read(progress.root, self._launcher)
                 losses += [*await checks.other_devices(ishmael, source), *checks.other_binds(own, source.objects)]
+                image_copies = await self._plan_images(progress, ishmael, own)
         except httpx.TransportError:
+            image_copies = []
             status = ImportStatus()
             own = {}
-            loss = "Ishmael does not answer, so the volumes are checked only later, and you must start the containers"
+            loss = "Ishmael does not answer, so the volumes are checked only later, Docker gets no newer images, "
+            loss += "and you must start the containers"
             losses = [] if progress.step is Step.STOP_ISHMAEL else [loss]  # An earlier attempt has stopped it.
         if progress.step is Step.DONE:
             # With Python 3.12, version 0.4.0 stopped containers that it did not import.
@@ -422,10 +435,20 @@ class _Back(_Migration):
             }
         targets, unmatched = checks.match_volumes(own, progress.mounts)
         progress.targets |= targets
-        losses += [*unmatched, *await self._plan_copies(progress, status)]
+        losses += [*unmatched, *await self._plan_copies(progress, status, image_copies)]
         self._confirm([*progress.units, *containers.running(own)], losses)
 
-    async def _plan_copies(self, progress: Progress, status: ImportStatus) -> list[str]:
+    async def _plan_images(
+        self, progress: Progress, ishmael: httpx.AsyncClient, own: containers.Containers
+    ) -> list[copies.Copy]:
+        """Choose and print the images that Docker gets, and return their copies. Raises ConfigError."""
+        stopped_earlier = () if progress.step is Step.DONE else progress.containers
+        progress.newer_images = newer_images.needed(own, progress.images, {*containers.running(own), *stopped_earlier})
+        if progress.newer_images:
+            say(f"Images to copy back: {', '.join(progress.newer_images)}")
+        return await newer_images.plan(ishmael, progress.newer_images, self._data_root, progress.root.path)
+
+    async def _plan_copies(self, progress: Progress, status: ImportStatus, images: Sequence[copies.Copy]) -> list[str]:
         """Print the table of the volumes to copy back, and return warnings. Raises ConfigError if one cannot be."""
         due = await self._due_copies(progress, status)
         planned: list[copies.Copy] = []
@@ -451,7 +474,7 @@ class _Back(_Migration):
                 warnings.append(f"{ref} has changed only in Docker, which starts on those files and not on Ishmael's")
         if due:
             say(*copies.table(planned), f"Volumes to copy back, which get a new date in Docker: {', '.join(due)}")
-        copies.check_room(planned)
+        copies.check_room([*planned, *images])
         return warnings
 
     async def _due_copies(self, progress: Progress, status: ImportStatus) -> dict[str, volumes.CopyBack]:
@@ -526,6 +549,23 @@ class _Back(_Migration):
         status = ImportStatus(volumes=tuple(name for name in names if exists(volumes.data_of(self._data_root, name))))
         for copy in (await self._due_copies(progress, status)).values():
             await _copy_back(copy)
+
+
+@contextlib.contextmanager
+def _acceptable_with_force(*, is_accepted: bool) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        if not is_accepted:
+            raise ConfigError(f"{error}. With --force, the next attempt accepts that") from error
+        say(f"Warning: {error}")
+
+
+def _about_timers() -> list[str]:
+    timers = " ".join(units.enabled_timers())
+    return (
+        [f"These timers do not work with Docker. Turn them off: `systemctl disable --now {timers}`"] if timers else []
+    )
 
 
 async def _copy_back(copy: volumes.CopyBack) -> None:

@@ -45,6 +45,7 @@ class Progress(msgspec.Struct, kw_only=True):
         units: The units to start at the end.
         containers: The names of the containers to start at the end.
         images: The names of Docker's containers, each with its image's id, which the import may change.
+        newer_images: The `Images` that Docker gets on the way back.
         mounts: The volumes of each of Docker's containers, by their paths in it.
         targets: For an anonymous volume that was created again in Ishmael, the one that Docker has in its place.
         addresses: See `importer.Addresses`.
@@ -61,6 +62,7 @@ class Progress(msgspec.Struct, kw_only=True):
     driver: str = ""
     containers: set[str] = set()
     images: dict[str, str] = {}
+    newer_images: dict[str, str] = {}
     mounts: dict[str, dict[str, str]] = {}
     targets: dict[str, str] = {}
     addresses: dict[str, dict[str, list[str]]] = {}

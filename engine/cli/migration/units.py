@@ -13,6 +13,7 @@ from pathlib import Path
 
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
+from engine.lib.file_patterns import matching
 from engine.lib.files import exists, has_entry, is_file, names_in
 from engine.lib.gocompat import regexp
 
@@ -137,6 +138,11 @@ def changes_to_docker() -> list[str]:
     """Return the files with which the administrator has changed Docker's units."""
     paths = (path for unit in DOCKER for name in ("FragmentPath", "DropInPaths") for path in show(unit, name).split())
     return [path for path in paths if "/docker." in path and (path.endswith(".conf") or path.startswith(str(FOLDER)))]
+
+
+def enabled_timers() -> list[str]:
+    """Return the enabled timers for Ishmael's updates and backups."""
+    return [link.name for link in matching(FOLDER, "timers.target.wants/ishmael-*.timer")]
 
 
 def is_beside_docker() -> bool:

@@ -25,6 +25,7 @@ from engine.cli.migration import (
     containers,
     copies,
     migrate,
+    newer_images,
     records,
     settings,
     trees,
@@ -623,6 +624,26 @@ def test_a_running_unit_that_only_wants_docker_is_stopped_and_started_with_it(mo
     }
     monkeypatch.setattr(units, "show", lambda unit, name: properties.get((unit, name), ""))
     assert units.attached_to_docker() == ["worker.service"]
+
+
+def with_image(name: str, reference: str, image_id: str) -> dict[str, Any]:
+    return container(name) | {"Image": image_id, "Config": {"Image": reference}}
+
+
+def test_docker_gets_the_images_of_updated_containers_and_of_new_ones_that_run() -> None:
+    present = by_name(
+        with_image("updated", "docker.io/library/wiki", "sha256:2"),
+        with_image("unchanged", "db:1", "sha256:1"),
+        with_image("new", "registry:5000/shop:3", "sha256:3"),
+        with_image("ended", "wiki", "sha256:4"),
+        with_image("pinned", f"wiki@sha256:{'5' * 64}", "sha256:5"),
+        with_image("by-id", "abc", "sha256:abcdef"),
+    )
+    imported = {"updated": "sha256:0", "unchanged": "sha256:1"}
+    needed = newer_images.needed(present, imported, {"unchanged", "new", "pinned", "by-id"})
+    assert needed == {"wiki:latest": "sha256:2", "registry:5000/shop:3": "sha256:3"}
+    with pytest.raises(ConfigError, match="ended and updated have different images under the name wiki:latest"):
+        newer_images.needed(present, imported, {"ended"})
 
 
 def test_the_way_back_warns_of_a_stopped_container_with_another_image() -> None:
