@@ -92,3 +92,16 @@ async def test_a_global_service_whose_only_node_is_down_lacks_a_replica(swarm: S
     await watch(manager, 32)
     problems = (await manager.ask("GET", "/health")).json["Problems"]
     assert sorted(problems) == [f"service {name} has 0 of 1 replicas" for name in ("after", "before")]
+
+
+@given(1, 1)
+async def test_a_global_service_leaves_only_the_node_that_a_new_constraint_excludes(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy(manager, "each", GLOBAL)
+    await trio.sleep(10)
+    for constraints, on_worker in (([f"node.id!={worker.status.node_id}"], 0), ([], 1)):
+        service = await must(manager, "GET", "/services/each")
+        service["Spec"]["TaskTemplate"]["Placement"] = {"Constraints": constraints}
+        await must(manager, "POST", f"/services/each/update?version={service['Version']['Index']}", service["Spec"])
+        await trio.sleep(30)
+        assert (len(manager.machine.begun), len(worker.machine.processes)) == (1, on_worker)

@@ -110,8 +110,9 @@ def _eviction_reason(draft: Draft, task: TaskState) -> str:
         return f"{ABOUT_NODE} is drained"
     broken = broken_constraint(node, draft.service.spec.placement)
     update = draft.service.update
-    # An update that brings a new constraint moves the tasks at its own pace.
-    if broken and (broken in draft.spec_of(task).placement.constraints or (update and update.completed_at)):
+    # An update that brings a new constraint moves the tasks at its own pace. A global service's cannot move.
+    is_left_to_update = not (draft.service.spec.mode.is_global or (update and update.completed_at))
+    if broken and (broken in draft.spec_of(task).placement.constraints or not is_left_to_update):
         return f"{ABOUT_NODE} no longer satisfies {broken}"
     return volume_objection(draft.views, task)
 
