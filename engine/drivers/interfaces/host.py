@@ -140,17 +140,25 @@ class FileWatcher(Protocol):
         ...
 
 
+class PortUser(msgspec.Struct, frozen=True, kw_only=True):
+    """A socket of the host that has a port.
+
+    Attributes:
+        address: Where it listens, as `127.0.0.53:53`.
+        program: Its process, as `nginx (pid 412)`. "" if that is not visible, as the host's are to a rootless engine.
+    """
+
+    address: str
+    program: str
+
+
 class ProcessTable(Protocol):
     """The host's `ps` and `ss`."""
 
-    async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
-        """Return the process that listens on a tcp, udp or sctp port, as `nginx (pid 412)`.
+    async def port_user(self, port: int, protocol: str, addresses: Collection[str]) -> PortUser | None:
+        """Return who listens on a tcp, udp or sctp port; None if no socket is found.
 
         Only sockets that are in the way of one of the IP addresses count. `0.0.0.0` and `::` stand for all of a family.
-
-        Returns:
-            "" for a socket without a visible process, such as any of the host's for a rootless engine. None if no
-            socket is found.
         """
         ...
 

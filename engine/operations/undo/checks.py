@@ -227,9 +227,10 @@ class HostChecks:
     async def _port_conflicts(self, needed: Mapping[tuple[str, int, str], Collection[str]]) -> list[str]:
         """Return a sentence for each port that is in use. `needed` has addresses by (container, port, protocol)."""
         return [
-            f"{container} could not run: port {number}/{protocol} is in use by {program or 'a program on the host'}"
+            f"{container} could not run: port {number}/{protocol} is in use by "
+            f"{user.program or 'a program on the host'}"
             for (container, number, protocol), addresses in islice(needed.items(), PORTS_CHECKED_MAX)
-            if (program := await self._process_table.port_program(number, protocol, addresses)) is not None
+            if (user := await self._process_table.port_user(number, protocol, addresses)) is not None
         ]
 
 

@@ -102,11 +102,13 @@ class StartHandler:
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
                 outcome = (self._start_report(state, pid=0),)
             else:
+                user = await self._network.port_user(error)
+                details = f": {user.program or 'a program'} listens on {user.address}" if user else ""
                 outcome = self._failure_reports(
                     state,
-                    error.message,
+                    error.message + details,
                     getattr(error, "exit_code", 0),
-                    await self._network.port_program(error),
+                    user.program if user else "",
                     transient=is_transient(error),
                 )
         except Exception as error:

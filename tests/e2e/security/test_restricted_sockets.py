@@ -189,6 +189,19 @@ def test_a_swarm_shows_neither_specs_nor_tokens(engine: Engine, read_only: Engin
         engine.cli("swarm", "leave", "--force")
 
 
+def test_only_an_unrestricted_client_is_told_which_program_has_a_port(
+    engine: Engine, read_only: Engine, folder: Path
+) -> None:
+    engine.cli("run", "-d", "--network", "host", "busybox", "httpd", "-f", "-p", "127.0.0.53:8053")
+    engine.wait_for(lambda: ":8053" in engine.in_namespace("ss", "-ltn").stdout)
+    engine.cli("create", "--name", "dns", "-p", "8053:53", "busybox", "true")
+    error = engine.cli("start", "dns", check=False).stderr
+    assert re.search(r"address already in use: httpd \(pid \d+\) listens on 127\.0\.0\.53:8053\n", error)
+    status, answer = through(engine, folder / "ops.sock").request("POST", "/containers/dns/start")
+    assert status == 500
+    assert b"httpd" not in answer + read_only.request("GET", "/containers/dns/json")[1]
+
+
 def test_a_denial_names_the_container(engine: Engine, read_only: Engine) -> None:
     request = "plain POST /containers/create"
     assert "does not allow container.create" in run_client(

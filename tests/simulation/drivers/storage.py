@@ -294,7 +294,7 @@ class SimulatedProcessTable(Part):
     async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
         return min((path for path in self.machine.open_files if path.startswith(f"{folder}/")), default="")
 
-    async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
+    async def port_user(self, port: int, protocol: str, addresses: Collection[str]) -> None:
         return None
 
 

@@ -17,10 +17,12 @@ from typing import Any
 
 import trio
 
+from engine.drivers.interfaces.host import PortUser
 from engine.drivers.linux.host import listing
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
+from engine.lib.printable import printable
 
 TIMEOUT_S = 10.0
 LISTINGS_MAX = 4
@@ -43,14 +45,16 @@ class ProcessTable:
     def __init__(self) -> None:
         self._listings = trio.CapacityLimiter(LISTINGS_MAX)
 
-    async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
+    async def port_user(self, port: int, protocol: str, addresses: Collection[str]) -> PortUser | None:
         with trio.move_on_after(PORT_TIMEOUT_S), contextlib.suppress(OSError):
             options = ["--no-header", "--listening", "--numeric", "--processes", f"--{protocol}"]
             command = ["ss", *options, f"sport = :{port}"]
             result = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
             for line in result.stdout.decode(errors="replace").splitlines():
                 if (local := _LOCAL.search(line)) and any(_overlap(local[1], address) for address in addresses):
-                    return f"{match[1]} (pid {match[2]})" if (match := _USER.search(line)) else ""
+                    program = f"{match[1]} (pid {match[2]})" if (match := _USER.search(line)) else ""
+                    host = f"[{local[1]}]" if ":" in local[1] else local[1]
+                    return PortUser(address=f"{host}:{port}", program=printable(program))
         return None
 
     async def file_in_use(self, pids: Sequence[int], folder: str) -> str:

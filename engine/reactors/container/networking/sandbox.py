@@ -20,7 +20,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.drivers.interfaces.egress import EgressFilter
-from engine.drivers.interfaces.host import ProcessTable
+from engine.drivers.interfaces.host import PortUser, ProcessTable
 from engine.drivers.interfaces.network import Join, NetworkReader, PortInUseError, Resolver, Sandboxes
 from engine.drivers.interfaces.storage import ContainerFolders
 from engine.drivers.interfaces.swarm import VipUpdate
@@ -102,12 +102,12 @@ class ContainerNetwork:
         network = self._networks.get(endpoint.network_id)
         return network is not None and network.settings.has_plugins
 
-    async def port_program(self, error: DriverError | Rejected) -> str:
-        """Return the program whose port made a start fail, or "". Docker's message does not name it."""
+    async def port_user(self, error: DriverError | Rejected) -> PortUser | None:
+        """Return who has the port that made a start fail, if one did. Docker's message does not say that."""
         if not isinstance(error, PortInUseError):
-            return ""
+            return None
         port = error.port
-        return await self._process_table.port_program(port.host_port, port.protocol, [port.host_ip]) or ""
+        return await self._process_table.port_user(port.host_port, port.protocol, [port.host_ip])
 
     async def join(self, state: ContainerState, netns_fd: int, planned: Sequence[Join]) -> None:
         """Give a namespace these endpoints, with their ports. Raises DriverError or Rejected."""
