@@ -301,7 +301,8 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
             return replace(updated, description=event.description, address=event.address, message="")
         case NodeWentDown():
             reason = event.message
-            return replace(updated, message=reason, last_down_reason=reason, down_at=event.at, conditions=())
+            # Its conditions stay: nothing says that they have ended.
+            return replace(updated, message=reason, last_down_reason=reason, down_at=event.at)
         case NodeNumbered():
             return replace(updated, number=event.number)
         case NodeManagerChanged():

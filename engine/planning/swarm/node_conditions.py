@@ -59,6 +59,11 @@ def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Conditio
     return Condition(kind=kind, subject=subject, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
+def path_peer(condition: Condition) -> str | None:
+    """Return the name of the node to which the path of a `path_condition` leads; None for any other condition."""
+    return condition.subject.rpartition(":")[0] if condition.kind in ("data_path", "mtu") else None
+
+
 def identity_condition(node_name: str, addresses: Iterable[str]) -> Condition:
     """Describe a node whose heartbeats come from two IP addresses in turn."""
     cause = f"{' and '.join(sorted(addresses))} both claim to be node {node_name}, so its tasks may run twice"

@@ -123,6 +123,37 @@ async def test_an_expiring_certificate_and_stuck_tasks_are_reported_on_their_nod
     assert set(await conditions(worker)) == {"tasks"}
 
 
+@pytest.mark.slow
+@given(1, 1)
+async def test_the_warnings_of_a_node_that_dies_end_only_when_it_is_back_without_them(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await share_network(manager)
+    problems = [Condition(kind="disk", cause="the disk is full", remedy="Free it.")]
+    worker.engine.conditions.add_check(lambda: problems)
+    await worker.engine.conditions._record()
+    largest_packet = manager.machine.swarm.overlays.largest_packet
+    largest_packet[worker.address] = -1
+    await trio.sleep(40)
+
+    def reported() -> set[str]:
+        return {condition.key for condition in manager.engine.conditions.current()}
+
+    before = reported()
+    assert {"node host2 disk", "data_path host2:4789"} <= before
+    worker.freeze()
+    for _ in range(60):
+        await trio.sleep(1)
+        assert before <= reported()
+    assert (await conditions(manager))["node"].startswith("node host2, before it went down: ")
+
+    problems.clear()
+    largest_packet.clear()
+    worker.thaw()
+    await worker.engine.conditions._record()
+    await trio.sleep(40)
+    assert reported() == set()
+
+
 @given(1, 1)
 async def test_a_node_that_cannot_apply_its_rules_says_so_until_it_can(swarm: Swarm) -> None:
     manager, worker = swarm.hosts

@@ -62,9 +62,10 @@ def swarm_conditions(store: StateStore, swarm: SwarmReactor) -> Iterator[Conditi
         yield from _managers(managers, [node for node in managers if not manager.is_reachable(node)])
         yield from _nodes(manager.views)
         yield from _version(manager.views)
-        yield from islice(_of_other_nodes(manager.views, status.node_id), _OF_OTHER_NODES_MAX)
         yield from _tasks(manager.views)
         yield from _crash_loops(manager.views)
+    if status.manages:  # Also without a leader, or the loss of a manager would seem to end them.
+        yield from islice(_of_other_nodes(swarm.manager.views, status.node_id), _OF_OTHER_NODES_MAX)
 
 
 def _managers(managers: Sequence[NodeState], unreachable: Sequence[NodeState]) -> Iterator[Condition]:
@@ -96,12 +97,13 @@ def _version(views: SwarmViews) -> Iterator[Condition]:
 def _of_other_nodes(views: SwarmViews, own_id: str) -> Iterator[Condition]:
     """Yield the conditions that other nodes report. They are only warnings here, because this manager itself works."""
     for node in views.nodes:
+        source = f"node {node.name}, before it went down" if node.status is NodeStatus.DOWN else f"node {node.name}"
         for condition in node.conditions if node.id != own_id else ():
             yield Condition(
                 kind="node",
                 subject=f"{node.name} {condition.key}",
                 severity=Severity.WARNING,
-                cause=f"node {node.name}: {condition.cause}",
+                cause=f"{source}: {condition.cause}",
                 remedy=condition.remedy,
             )
 

@@ -21,6 +21,7 @@ from engine.planning.swarm.node_conditions import (
     is_stuck,
     lag_condition,
     path_condition,
+    path_peer,
     reportable,
     stuck_condition,
 )
@@ -144,11 +145,14 @@ class NodeHealth:
             self._running_nodes = {node.number: node for node in views.nodes if node.number and node.runs_tasks}
             if check % STUCK_CHECKS == 0:
                 with_stuck_tasks = {task.node_id for task in views.tasks if is_stuck(task, views.stopwatch)}
+            down = {node.name for node in views.nodes if node.status is NodeStatus.DOWN}
             commands = []
             for node in views.nodes:
                 if node.status is not NodeStatus.READY or node.id not in self._reports:
                     continue
                 conditions = [*self._reports[node.id].conditions, *self._path_conditions(node)]
+                # Nothing shows whether the path to a node that is down has been repaired.
+                conditions += (condition for condition in node.conditions if path_peer(condition) in down)
                 senders = self._senders.get(node.id, _Senders())
                 if senders.take_turns and trio.current_time() < senders.until:
                     conditions.append(identity_condition(node.name, (senders.current, senders.previous)))
