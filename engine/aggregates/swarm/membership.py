@@ -151,6 +151,7 @@ class ReportSwarmChange(MembershipCommand, frozen=True, kw_only=True):
 
     Attributes:
         position: The event's position in the swarm's log. Reporting it again has no effect.
+        report: See `ClusterChanged`.
     """
 
     position: int
@@ -158,6 +159,7 @@ class ReportSwarmChange(MembershipCommand, frozen=True, kw_only=True):
     action: str
     actor_id: str
     attributes: Mapping[str, str]
+    report: str = ""
 
 
 class MembershipJoined(Event, frozen=True, kw_only=True):
@@ -245,7 +247,11 @@ class MembershipLeft(Event, frozen=True, kw_only=True):
 
 
 class ClusterChanged(Event, frozen=True, kw_only=True):
-    """A message of `/events` with the scope `swarm`."""
+    """A message of `/events` with the scope `swarm`.
+
+    Attributes:
+        report: The text for a person about an automatic rollback. Only the leader records it, so that it is sent once.
+    """
 
     NAME: ClassVar[str] = "membership.cluster_changed"
     RETENTION: ClassVar[Retention] = Retention.LOW
@@ -254,6 +260,7 @@ class ClusterChanged(Event, frozen=True, kw_only=True):
     action: str
     actor_id: str
     attributes: Mapping[str, str] = {}
+    report: str = ""
 
 
 MembershipEvent = (
@@ -420,6 +427,7 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
                     action=command.action,
                     actor_id=command.actor_id,
                     attributes=command.attributes,
+                    report=command.report,
                 ),
             )
         case _:

@@ -385,7 +385,11 @@ class EventTranslator:
     def _cluster(self, _key: str, recorded: Recorded) -> list[Draft]:
         event = recorded.event
         assert isinstance(event, membership.ClusterChanged), "no other event of the membership makes one"
-        return [(event.type, event.action, event.actor_id, event.attributes)]
+        drafts: list[Draft] = [(event.type, event.action, event.actor_id, event.attributes)]
+        if event.report:
+            details = {"name": event.attributes["name"], "text": event.report, "container": "", "urgent": "true"}
+            drafts.append(("daemon", "update_reported", "", details))
+        return drafts
 
     def _drift(self, _key: str, recorded: Recorded) -> list[Draft]:
         """Return a message that Docker does not have: a difference was repaired, or could not be."""

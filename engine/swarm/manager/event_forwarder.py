@@ -19,6 +19,8 @@ from engine.aggregates.swarm import config, network, node, secret, service
 from engine.aggregates.swarm.membership import SELF, ReportSwarmChange
 from engine.aggregates.swarm.node import NodeState
 from engine.eventlog.store import StateStore
+from engine.lib.printable import printable
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog
 
 ACTIONS: Mapping[type[Event], tuple[str, str]] = {
@@ -56,7 +58,10 @@ class SwarmEventForwarder:
         first_position: Returns the position after which to begin, if nothing was forwarded yet.
     """
 
-    def __init__(self, store: StateStore, log: ClusterLog, first_position: Callable[[], Awaitable[int]]) -> None:
+    def __init__(
+        self, store: StateStore, log: ClusterLog, views: SwarmViews, first_position: Callable[[], Awaitable[int]]
+    ) -> None:
+        self._views = views
         self._store = store
         self._log = log
         self._first_position = first_position
@@ -71,7 +76,8 @@ class SwarmEventForwarder:
             await trio.sleep(GATHER_S)
             events = await trio.to_thread.run_sync(log.read, after, EVENTS_AT_ONCE)
             events = [recorded for recorded in events if recorded.position <= log.position]
-            changes = await trio.to_thread.run_sync(self._changes, events)
+            reports = {recorded.position: self._report(recorded) for recorded in events}
+            changes = await trio.to_thread.run_sync(self._changes, events, reports)
             if changes:
                 await self._store.report_with_retry("cluster", "cluster news", *changes)
             after = events[-1].position
@@ -81,15 +87,36 @@ class SwarmEventForwarder:
         async with contextlib.aclosing(cast(Any, events)) as subscription:
             return int((await anext(subscription)).position)
 
-    def _changes(self, events: Sequence[Recorded]) -> list[ReportSwarmChange]:
-        """Blocks, because it reads the earlier events of streams."""
-        return [self._change(recorded) for recorded in events if type(recorded.event) in ACTIONS]
+    def _report(self, recorded: Recorded) -> str:
+        """Return the text about an automatic rollback if this manager leads; otherwise ""."""
+        event = recorded.event
+        if not (isinstance(event, service.ServiceRolledBack) and event.failure and self._log.leader == self._log.id):
+            return ""
+        name = event.changes["name"]
+        errors = (task.seen.error for task in self._views.tasks.of(recorded.key) if task.id in event.failure)
+        error = next(filter(None, errors), "")
+        cause = f"A new task has failed: {printable(error)}." if error else "A new task has ended too early."
+        return (
+            f"The update of service {name} has failed, and is being rolled back.\n{cause}\n"
+            f"`docker service ps --no-trunc {name}` shows what runs now."
+        )
 
-    def _change(self, recorded: Recorded) -> ReportSwarmChange:
+    def _changes(self, events: Sequence[Recorded], reports: Mapping[int, str]) -> list[ReportSwarmChange]:
+        """Blocks, because it reads the earlier events of streams."""
+        return [
+            self._change(recorded, reports[recorded.position]) for recorded in events if type(recorded.event) in ACTIONS
+        ]
+
+    def _change(self, recorded: Recorded, report: str) -> ReportSwarmChange:
         kind, action = ACTIONS[type(recorded.event)]
         attributes = self._attributes(recorded, action)
         return ReportSwarmChange(
-            position=recorded.position, type=kind, action=action, actor_id=recorded.key, attributes=attributes
+            position=recorded.position,
+            type=kind,
+            action=action,
+            actor_id=recorded.key,
+            attributes=attributes,
+            report=report,
         )
 
     def _attributes(self, recorded: Recorded, action: str) -> Mapping[str, str]:

@@ -130,7 +130,7 @@ class Manager:
             connections.cancel_scope.cancel()
 
     def _start_loops(self, nursery: trio.Nursery) -> None:
-        forwarder = SwarmEventForwarder(self._store, self.log, self._first_position_to_forward)
+        forwarder = SwarmEventForwarder(self._store, self.log, self.views, self._first_position_to_forward)
         run_forever(nursery, "swarm events", forwarder.run)
         run_forever(nursery, "node identity", self._local_node.run)
         run_forever(nursery, "stopwatch", self.replica.pause_stopwatch_without_leader)

@@ -105,3 +105,28 @@ async def test_a_global_service_leaves_only_the_node_that_a_new_constraint_exclu
         await must(manager, "POST", f"/services/each/update?version={service['Version']['Index']}", service["Spec"])
         await trio.sleep(30)
         assert (len(manager.machine.begun), len(worker.machine.processes)) == (1, on_worker)
+
+
+@pytest.mark.slow
+@given(3)
+async def test_only_the_leader_reports_a_rollback_and_only_an_automatic_one(swarm: Swarm) -> None:
+    leader = swarm.leader
+    await deploy(leader, "web", TWO)
+
+    async def update(behaviour: Behaviour, query: str = "") -> None:
+        service = await must(leader, "GET", "/services/web")
+        spec = service["Spec"] | {"UpdateConfig": {"FailureAction": "rollback"}}
+        spec["TaskTemplate"]["ContainerSpec"]["Args"] = behaviour.words
+        await must(leader, "POST", f"/services/web/update?version={service['Version']['Index']}{query}", spec)
+        await trio.sleep(60)
+
+    await update(Behaviour(after_s=9999))
+    await update(Behaviour(after_s=9999), "&rollback=previous")
+    await update(Behaviour(after_s=2, code=3))
+    messages = [(host, message) for host in swarm.hosts for message in await host.engine.store.views.events.page(0)]
+    ((sender, message),) = ((host, message) for host, message in messages if message.action == "update_reported")
+    assert sender is leader
+    assert (
+        "web has failed, and is being rolled back.\nA new task has failed: task: non-zero exit (3)."
+        in message.details["text"]
+    )
