@@ -17,6 +17,8 @@ CONFIG_HASH_LABEL = COMPOSE + "config-hash"
 DEPENDS_ON_LABEL = COMPOSE + "depends_on"
 HOOK_LABEL = COMPOSE + "hook"
 DEPENDS_ON_MAX = 256
+RECREATE = "`docker compose up -d --force-recreate`"
+"""The command to advise. A plain `up` may replace nothing, and after `down` or `rm` anonymous volumes start empty."""
 _NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
 _PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]*")
 _PROJECT_LENGTH_MAX = 255

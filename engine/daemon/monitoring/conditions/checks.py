@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.condition import Condition, Severity
+from engine.aggregates.values.container.compose import RECREATE
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.config.rootless import systemd_command
@@ -82,7 +83,10 @@ def lost_keys(store: StateStore) -> Iterator[Condition]:
     """Report the containers whose environment cannot be decrypted, as after a copy of the data root without keys.db."""
     if names := [state.name for state in store.views.containers if state.env and not store.vault.has_key(state.env)]:
         cause = f"keys.db lacks the keys of these containers, which cannot start: {listed(names)}"
-        remedy = "Stop the engine and put the right keys.db back, or remove the containers and create them again."
+        remedy = (
+            "Stop the engine and put the right keys.db back. Or create them again with the same volumes, "
+            f"as {RECREATE} does."
+        )
         yield Condition(kind="damage", subject="containers", cause=cause, remedy=remedy)
 
 
@@ -93,7 +97,7 @@ def lost_networks(views: Views) -> Iterator[Condition]:
             continue
         owner = views.containers.get(views.containers.network_owner(state))
         if owner is None:
-            remedy = f"Create {state.name} again, for example with `docker compose up`. It names a removed container."
+            remedy = f"Create {state.name} again with its volumes, as {RECREATE} does. It names a removed container."
         elif owner.alive:
             remedy = f"Restart {state.name}."
         else:

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
+from engine.aggregates.values.container.compose import RECREATE
 from engine.aggregates.values.ids import ChainID, ContainerID, Digest
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Change, Claim, VerifiedLayer
@@ -67,8 +68,8 @@ class Roots:
             if not is_directory(upper):
                 raise DriverError(
                     "prepare rootfs",
-                    f"the files that the container has written are missing: put {upper} back, or remove the container "
-                    "and create it again",
+                    f"the files that the container has written are missing: put {upper} back, or create the container "
+                    f"again with the same volumes, as {RECREATE} does",
                     kind=ErrorKind.INVALID,  # A restart policy must not try again while the folder is being copied.
                 )
 

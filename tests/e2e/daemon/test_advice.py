@@ -1,0 +1,63 @@
+"""What the engine tells people to do, followed literally on a host that has data."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.compose import Project, install_plugin
+from tests.support.engine import Engine, running_engine
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Project]:
+    """A project whose database has 100 rows in an anonymous volume, as for an image's `VOLUME`."""
+    sleeper = {"image": "busybox", "command": "sleep 999", "stop_signal": "KILL"}
+    db = {"volumes": ["/data"], "environment": ["A=1"], "network_mode": "container:vpn", "depends_on": ["vpn"]}
+    services = {"vpn": sleeper | {"container_name": "vpn"}, "db": sleeper | db}
+    with running_engine() as engine:
+        install_plugin(engine)
+        project = Project(engine, tmp_path).write(compose=json.dumps({"services": services}))
+        project("up", "-d")
+        project("exec", "db", "sh", "-c", "seq 100 >/data/rows")
+        yield project
+
+
+def warning(engine: Engine, part: str) -> str:
+    """Wait for the warning that has this text."""
+    return str(engine.wait_for(lambda: [text for text in engine.json("/info")["Warnings"] or () if part in text])[0])
+
+
+def follow(shop: Project, advice: str) -> None:
+    """Run the command of the advice, and check that the database has its rows and a network."""
+    (arguments,) = re.findall(r"`docker compose (.+?)`", advice)
+    shop(*arguments.split())
+    assert shop("exec", "db", "grep", "-c", ".", "/data/rows") == "100"
+    assert "eth0" in shop("exec", "db", "cat", "/proc/net/dev")
+
+
+def test_a_container_without_its_key_is_replaced_with_its_data(shop: Project) -> None:
+    shop("stop")
+    shop.engine.stop()
+    for path in shop.engine.data_root.glob("keys.db*"):
+        path.unlink()
+    shop.engine.start()
+    follow(shop, warning(shop.engine, "keys.db lacks"))
+
+
+def test_a_container_without_its_layer_is_replaced_with_its_data(shop: Project) -> None:
+    shop("stop", "db")
+    shutil.rmtree(shop.engine.data_root / "rootfs" / shop("ps", "-aq", "db") / "upper")
+    follow(shop, shop.run("start", "db").stderr)
+
+
+def test_a_container_whose_network_has_lost_its_owner_is_replaced_with_its_data(shop: Project) -> None:
+    shop.engine.cli("rm", "-f", "vpn")
+    follow(shop, warning(shop.engine, "removed container"))
