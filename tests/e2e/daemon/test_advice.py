@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.compose import Project, install_plugin
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import Engine, run_ishmaeld, running_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -61,3 +61,18 @@ def test_a_container_without_its_layer_is_replaced_with_its_data(shop: Project) 
 def test_a_container_whose_network_has_lost_its_owner_is_replaced_with_its_data(shop: Project) -> None:
     shop.engine.cli("rm", "-f", "vpn")
     follow(shop, warning(shop.engine, "removed container"))
+
+
+def test_a_copy_of_a_data_root_is_not_told_how_to_run_beside_the_original(engine: Engine) -> None:
+    """With another id, it would kill the original's containers, and start them again on the same folders."""
+    second = Engine("--bridge=none", beside=engine)
+    try:
+        second.data_root.mkdir()
+        shutil.copy(engine.data_root / "engine-id", second.data_root)
+        (second.data_root / "events.db").touch()
+        refusal = run_ishmaeld(*second.arguments, prefix=("nsenter", f"--net=/run/netns/{second.name}")).stderr
+    finally:
+        for file in (second.data_root / "engine-id", second.exec_root / "engine.id"):
+            file.unlink(missing_ok=True)
+        second.close()
+    assert "give a second engine an empty data root" in refusal

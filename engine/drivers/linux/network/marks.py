@@ -71,8 +71,8 @@ def announce(engine_id: str) -> socket.socket:
 
 def _duplicate_engine_error(engine_id: str) -> DriverError:
     message = (
-        f"another engine with the id {engine_id} is running: if this data root is a copy of its data root, delete the "
-        "file engine-id in it"
+        f"another engine with the id {engine_id} is running. A copy of a data root must not run beside the original, "
+        "because both would manage the same containers: give a second engine an empty data root"
     )
     return DriverError("network", message, kind=ErrorKind.CONFLICT)
 
