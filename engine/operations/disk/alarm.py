@@ -82,7 +82,11 @@ class DiskAlarm:
         if self._largest:
             users = ", ".join(f"{user.what} ({human_size(user.size)})" for user in self._largest)
             cause += f"; most is taken by {users}"
-        remedy = "`docker system df` shows what takes the space, and `docker system prune` removes what is unused."
+        # Not `docker system prune`: it deletes stopped containers, which undo cannot keep on a full disk.
+        remedy = (
+            "`docker system df` shows what takes the space. "
+            "`docker builder prune` and `docker image prune` remove the build cache and unused images without a name."
+        )
         if self._largest and self._largest[0].what == OTHER_FILES:
             remedy = f"Look for the files of other programs with `du -x`. {remedy}"
         yield Condition(kind="disk", subject=root, severity=severity, cause=cause, remedy=remedy)

@@ -76,3 +76,12 @@ def test_a_copy_of_a_data_root_is_not_told_how_to_run_beside_the_original(engine
             file.unlink(missing_ok=True)
         second.close()
     assert "give a second engine an empty data root" in refusal
+
+
+def test_the_advice_for_a_full_disk_leaves_stopped_containers(tmp_path: Path) -> None:
+    (config := tmp_path / "daemon.json").write_text(json.dumps({"disk": {"keep-free": "99%"}}))
+    with running_engine(f"--config-file={config}") as engine:
+        engine.cli("run", "--name", "notes", "busybox", "sh", "-c", "echo precious >/notes")
+        for arguments in re.findall(r"`docker (.+?)`", warning(engine, "less than keep-free")):
+            engine.cli(*arguments.split(), data="y\n")
+        assert "precious" in engine.out("cp", "notes:/notes", "-")
