@@ -55,7 +55,9 @@ def files_of(folder: Path) -> dict[Path, int]:
 @pytest.mark.slow
 def test_the_guide(unstarted: Engine, layout: Layout, tmp_path: Path) -> None:
     layout.mounts.add(f"{unstarted.data_root}/volumes/db/_data")
-    with Guide("guides/other-disks.md", tmp_path, {"/mnt/fast": layout.new_folder()}) as guide:
+    disk = layout.new_folder()
+    Path(disk, "db").mkdir()  # It may be the mount point of the new disk.
+    with Guide("guides/other-disks.md", tmp_path, {"/mnt/fast": disk}) as guide:
         guide.run(started(unstarted))
 
 
