@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 
@@ -107,6 +108,26 @@ def test_an_engine_that_cannot_start_fails_and_so_do_its_clients(host: SystemdHo
     doctor = host.run("ishmaeld doctor")
     assert (doctor.returncode, "the engine is not running" in doctor.stdout) == (1, True), doctor.stdout
     host.out("systemctl reset-failed 'ishmael.*'; systemctl start ishmael; docker ps")
+
+
+def test_a_service_that_has_lost_the_socket_keeps_its_replica_if_the_advice_is_followed(host: SystemdHost) -> None:
+    configure(host, "{}")
+    flags = "--no-resolve-image --restart-condition on-failure --mount type=bind,src=/run/docker.sock,dst=/docker.sock"
+    host.out("docker swarm init --advertise-addr eth0")
+    try:
+        host.out(
+            f"docker service create -q --name front {flags} busybox sh -c 'trap \"exit 0\" TERM; sleep 9999 & wait'"
+        )
+        host.out("systemctl stop ishmael ishmael.socket; systemctl start ishmael")
+        host.wait_until("ishmaeld doctor | grep 'front.* cannot reach the engine'")
+        task = host.out("docker ps -qf name=front")
+        follow(host, "getting-started/install.md", "Stop the engine")
+        assert host.out("docker ps -qf name=front") == task
+        (command,) = re.findall(r"`(docker service .+?)`", host.run("ishmaeld doctor").stdout)
+        host.out(command.replace("SERVICE", "-q front"))
+        host.wait_until("docker service ls | grep 1/1 && ishmaeld doctor | grep -x 'the host matches the log'")
+    finally:
+        host.out("docker swarm leave --force")
 
 
 def test_containers_that_have_lost_the_socket_are_named(host: SystemdHost) -> None:

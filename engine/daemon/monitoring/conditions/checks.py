@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.container.compose import RECREATE
 from engine.aggregates.values.drift import Outcome
+from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.config.rootless import systemd_command
 from engine.drivers.interfaces.host import Host
@@ -217,9 +218,13 @@ async def sockets(views: Views, host: Host, paths: Collection[str]) -> list[Cond
             )
         sources = (path, f"/var{path}")
         users = [state for state in views.containers if state.pid and any(m.source in sources for m in state.mounts)]
-        if names := [state.name for state in users if await host.mounts_deleted_file(state.pid, basename(path))]:
+        if cut_off := [state for state in users if await host.mounts_deleted_file(state.pid, basename(path))]:
+            names = [state.name for state in cut_off]
             cause = f"{listed(names)} cannot reach the engine, because {path} was created again after their start"
             remedy = "Restart these containers."
+            if any(TASK_LABEL in (state.config.labels or {}) for state in cut_off):
+                # `docker restart` ends a task, and with some restart policies nothing replaces it.
+                remedy = "For a task, run `docker service update --force SERVICE` on a manager. Restart any others."
             conditions.append(
                 Condition(kind="socket", subject=path, severity=Severity.WARNING, cause=cause, remedy=remedy)
             )
