@@ -268,7 +268,7 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
     if resources is not None and (contradiction := update_conflict(state.host, resources)):
         _conflict(prefix + contradiction)
     if command.egress:
-        check_new_list(state.host, command.egress, is_running=state.alive)
+        check_new_list(state, command.egress)
     if state.updating is not None or (command.egress and state.starting):  # A start has read the list already.
         raise UpdateInProgressError(Reason.CONFLICT, prefix + "another update is in progress")
     if (resources is not None or command.egress) and state.status in ALIVE:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.stop_advice import how_to_stop
 from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.security import has_own_range, is_privileged_inside
@@ -56,14 +58,14 @@ def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
         raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
 
 
-def check_new_list(host: HostConfig, entries: str, *, is_running: bool) -> None:
+def check_new_list(state: ContainerState, entries: str) -> None:
     """Raise Rejected(INVALID) unless a container's egress list can be replaced by these entries."""
-    policy = egress_policy(with_egress(host, entries))
-    if egress_policy(host) is None:
+    policy = egress_policy(with_egress(state.host, entries))
+    if egress_policy(state.host) is None:
         remedy = f"create it again with --security-opt egress={entries}"
         raise Rejected(Reason.INVALID, f"a container that was created without a list cannot get one: {remedy}")
-    if is_running and policy is not None and policy.records:
-        raise Rejected(Reason.INVALID, "a running container cannot begin to record: stop it first")
+    if state.alive and policy is not None and policy.records:
+        raise Rejected(Reason.INVALID, f"a running container cannot begin to record: {how_to_stop(state)}")
 
 
 def is_egress_restricted(host: HostConfig, host_of: HostOf) -> bool:

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import SNAPSHOT, VOLUME
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.stop_advice import how_to_stop
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
     AbandonSwap,
@@ -58,7 +59,6 @@ from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.printable import printable
 from engine.operations.volume.restores import InPlaceRestore, Restore, Sizes, SwapRestore
 from engine.planning.container.status import is_stopped
-from engine.planning.container.stop_advice import how_to_stop
 from engine.planning.snapshot import (
     check_own_files,
     check_snapshot_name,

@@ -17,13 +17,13 @@ from engine.aggregates.container.commands import PauseContainer, UnpauseContaine
 from engine.aggregates.container.events import ContainerUnpauseRequested
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.stop_advice import how_to_stop
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import CreateSnapshot, HoldSource, ReportSourceReleased, SnapshotState
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.volume.folders import Data, Folder, parse_data
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
-from engine.planning.container.stop_advice import how_to_stop
 from engine.planning.snapshot import failure_of_restore, writes_to
 
 RELEASE_S = 10.0

@@ -8,7 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.container.egress_rules import check_egress, check_egress_network, check_new_list
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.egress import (
     TARGETS_MAX,
     Action,
@@ -95,7 +98,14 @@ def test_a_refusal_names_the_option_that_is_missing() -> None:
     with pytest.raises(Rejected, match="unless it has --security-opt userns=auto"):
         check(replace(RESTRICTED, privileged=True))
     with pytest.raises(Rejected, match=r"create it again with --security-opt egress=a\.com:443$"):
-        check_new_list(HostConfig(), "a.com:443", is_running=False)
+        check_new_list(ContainerState(container_id=ContainerID("a" * 64)), "a.com:443")
+
+
+def test_the_refusal_to_record_says_that_a_stop_deletes_a_container_with_rm() -> None:
+    host = replace(RESTRICTED, auto_remove=True)
+    state = ContainerState(container_id=ContainerID("a" * 64), name="job", status=Status.RUNNING, host=host)
+    with pytest.raises(Rejected, match="job must end first, which deletes it"):
+        check_new_list(state, "record")
 
 
 def test_options_that_cannot_bypass_an_egress_list_are_accepted() -> None:
