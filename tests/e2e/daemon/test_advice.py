@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import Project, install_plugin
 from tests.support.engine import Engine, run_ishmaeld, running_engine
 
@@ -85,3 +86,15 @@ def test_the_advice_for_a_full_disk_leaves_stopped_containers(tmp_path: Path) ->
         for arguments in re.findall(r"`docker (.+?)`", warning(engine, "less than keep-free")):
             engine.cli(*arguments.split(), data="y\n")
         assert "precious" in engine.out("cp", "notes:/notes", "-")
+
+
+def test_the_advice_of_erase_forgets_that_container_and_no_other_removal(engine: Engine) -> None:
+    install_cli_plugins(engine)
+    container_id = engine.out("create", "--name", "leaky", "-e", "PASSWORD=hush", "busybox", "true")
+    refusal = run_ishmaeld("erase", "--data-root", str(engine.data_root), container_id).stderr
+    engine.cli("rm", "leaky")
+    engine.cli("volume", "rm", engine.out("volume", "create", "precious"))
+    (arguments,) = re.findall(r"`docker (.+?)`", refusal)
+    engine.cli(*arguments.replace("NAME", "leaky").split())
+    kept = engine.out("undo", "--list")
+    assert ("leaky" in kept, "precious" in kept) == (False, True)
