@@ -90,7 +90,7 @@ def _version(views: SwarmViews) -> Iterator[Condition]:
     if views.protocol < PROTOCOL:
         older = [node.name or node.id for node in views.nodes if node.description.protocol < PROTOCOL]
         cause = f"the swarm stays at version {views.protocol}, because nodes run an older release: {listed(older)}"
-        remedy = "Upgrade them, or remove them with `docker node rm`. Some new features are off until then."
+        remedy = "Upgrade them, or let them leave and then run `docker node rm`. Some new features are off until then."
         yield Condition(kind="version", severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
