@@ -50,6 +50,27 @@ def test_redis_keeps_its_keys_when_it_gets_a_log_as_the_guide_says(host: Systemd
     assert host.out(f"{in_redis} redis-cli dbsize") == "1000"
 
 
+def test_the_advisory_brings_back_the_keys_of_an_emptied_redis(host: SystemdHost) -> None:
+    steps = (DOCS / "reference/advisories.md").read_text().partition("The snapshot of that update has the keys")[2]
+    show, stop, restore, start = re.findall(r"`(docker .+?)`", steps.partition("\n## ")[0])
+    labels = {"ishmael.snapshot": "/data", "ishmael.on-failed-update": "rollback-with-data"}
+    redis = {"labels": labels, "healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
+    redis_cli = f"{IN_ISHMAEL}; docker compose exec db redis-cli"
+    write_project(host, command="redis-server --dir /data", **redis)
+    host.out(f"{IN_ISHMAEL}; docker compose up --wait")
+    host.out(f"{redis_cli} eval \"for key = 1, 1000 do redis.call('set', key, 1) end\" 0; {redis_cli} save")
+    write_project(host, command="redis-server --dir /data --appendonly yes", **redis)
+    host.out(f"{IN_ISHMAEL}; docker compose up --wait")
+    if host.out(f"{redis_cli} dbsize") != "0":
+        pytest.skip("this version of Redis does not ignore dump.rdb")
+
+    (snapshot,) = re.findall(r"\S+@deployment-\S+", host.out(f"{IN_ISHMAEL}; {show}"))
+    host.out(f"{IN_ISHMAEL}; {stop}; {restore} {snapshot}")
+    write_project(host, command="redis-server --dir /data", **redis)
+    host.out(f"{IN_ISHMAEL}; {start}")
+    host.wait_until(f"{redis_cli} dbsize | grep -x 1000")
+
+
 def test_a_second_database_starts_on_dockers_folder_neither_by_request_nor_at_a_boot(host: SystemdHost) -> None:
     script = "[ -e /data/PG_VERSION ] || initdb /data; exec postgres -D /data -k /tmp"
     health = {"test": "pg_isready -h /tmp", "interval": "1s", "start_period": "10m"}
