@@ -62,7 +62,7 @@ def check_new_list(state: ContainerState, entries: str) -> None:
     """Raise Rejected(INVALID) unless a container's egress list can be replaced by these entries."""
     policy = egress_policy(with_egress(state.host, entries))
     if egress_policy(state.host) is None:
-        remedy = f"create it again with --security-opt egress={entries}"
+        remedy = f"create it again with the same volumes and --security-opt egress={entries}"
         raise Rejected(Reason.INVALID, f"a container that was created without a list cannot get one: {remedy}")
     if state.alive and policy is not None and policy.records:
         raise Rejected(Reason.INVALID, f"a running container cannot begin to record: {how_to_stop(state)}")

@@ -97,7 +97,7 @@ def test_options_that_bypass_an_egress_list_are_refused(changes: dict[str, Any])
 def test_a_refusal_names_the_option_that_is_missing() -> None:
     with pytest.raises(Rejected, match="unless it has --security-opt userns=auto"):
         check(replace(RESTRICTED, privileged=True))
-    with pytest.raises(Rejected, match=r"create it again with --security-opt egress=a\.com:443$"):
+    with pytest.raises(Rejected, match=r"with the same volumes and --security-opt egress=a\.com:443$"):
         check_new_list(ContainerState(container_id=ContainerID("a" * 64)), "a.com:443")
 
 
