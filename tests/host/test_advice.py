@@ -100,6 +100,24 @@ def test_a_second_database_starts_on_dockers_folder_neither_by_request_nor_at_a_
     assert host.out(f"{IN_ISHMAEL}; docker ps -q") == ""
 
 
+@pytest.mark.parametrize(
+    ("page", "start"),
+    [("guides/other-disks.md", "Stop the engine"), ("getting-started/move-from-docker.md", "| `volumes`, or another")],
+)
+def test_nothing_writes_to_the_old_disk_while_the_volumes_move(host: SystemdHost, page: str, start: str) -> None:
+    advice = next(line for line in (DOCS / page).read_text().splitlines() if line.startswith(start))
+    host.out(f"{IN_ISHMAEL}; docker run -d --init --name db --restart always -v db:/data shop sleep 9999")
+    host.out(f"{IN_ISHMAEL}; docker exec db sh -c 'seq 100 >/data/rows'")
+    add_rows = f"{IN_ISHMAEL}; docker exec db sh -c 'seq 100 >>/data/rows'"
+
+    host.out("\n".join(re.findall(r"`((?:systemctl|ishmaeld) .+?)`", advice)))
+    host.out("cp -aT /var/lib/ishmael/volumes /srv/disk")
+    assert host.run(f"{IN_ISHMAEL}; docker ps").returncode, "a client, such as a monitor, has started the engine"
+    host.out("mount --bind /srv/disk /var/lib/ishmael/volumes; systemctl start ishmael")
+    host.wait_until(add_rows)
+    assert host.out("wc -l </srv/disk/db/_data/rows") == "200"
+
+
 def test_after_an_update_and_the_way_back_docker_runs_the_newer_image(host: SystemdHost) -> None:
     def make_image(version: int) -> None:
         host.out(

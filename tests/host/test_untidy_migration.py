@@ -41,9 +41,9 @@ def follow_refusal(host: SystemdHost, output: str) -> str:
         host.out(found[1])
         configure(host, "data-root", found[2])
         host.out(found[3])
-    elif found := re.search(r"`(mkdir .*)`.* make (\S+) a link to a new folder there, such as (\S+)\. ", output):
-        mkdir, link, folder = found.groups()
-        host.out(f"{mkdir}; systemctl stop ishmael; mkdir -p {link}; mv {link} {folder}; ln -sr {folder} {link}")
+    elif found := re.search(r"`(mkdir .*)`. Then run `(.*)`, and make (\S+) a link .* as (\S+)\. .*`(.*)`", output):
+        mkdir, stop, link, folder, start = found.groups()
+        host.out(f"{mkdir}; {stop}; mkdir -p {link}; mv {link} {folder}; ln -sr {folder} {link}; {start}")
         host.out(f"runuser -u nobody -- test ! -e {folder}")
     elif "has no place outside Docker's data" in output:
         return " --allow-other-disk"

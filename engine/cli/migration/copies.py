@@ -29,6 +29,8 @@ from engine.lib.gocompat.units import human_size
 
 _DISK_USAGE_API = "1.44"
 """Later versions of the API have other fields in `/system/df`."""
+_STOP_ISHMAEL = "`systemctl stop ishmael.socket ishmael && ishmaeld teardown`"
+"""A request to the socket would start the engine again, and containers would go on writing to the old disk."""
 SPARE_BYTES = 64 << 20
 """What must stay free on a disk, so that the engine can write its log and start containers."""
 
@@ -166,7 +168,7 @@ def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
     parent = Path("/var/lib") if disk == Mounts().mount_point_of(Path("/var/lib")) else disk
     if copy.target == data_root:
         return (
-            f"To stay on the disk at {disk}, run `systemctl stop ishmael.socket ishmael && ishmaeld teardown`, set "
+            f"To stay on the disk at {disk}, run {_STOP_ISHMAEL}, set "
             f'"data-root": "{parent / "ishmael"}" in Ishmael\'s daemon.json, and run `systemctl start ishmael`. What '
             f"Ishmael has now stays in {data_root}."
         )
@@ -174,9 +176,9 @@ def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
     candidates = (parent / f"{name}-{number}" for number in itertools.count(1))
     folder = next(path for path in candidates if not exists(path))
     return (
-        f"To stay on the disk at {disk}, create a folder that only root can enter: `mkdir -m 700 {folder}`. Then stop "
-        f"Ishmael, and make {copy.target} a link to a new folder there, such as {folder / copy.target.name}. Move any "
-        "files that it has now into that folder."
+        f"To stay on the disk at {disk}, create a folder that only root can enter: `mkdir -m 700 {folder}`. Then run "
+        f"{_STOP_ISHMAEL}, and make {copy.target} a link to a new folder there, such as {folder / copy.target.name}. "
+        "Move any files that it has now into that folder, and run `systemctl start ishmael`."
     )
 
 
