@@ -1,1 +1,1 @@
-"""Formats that other programs define: Dockerfiles, build graphs and the OCI runtime specification. Pure."""
+"""Formats that other programs define: Dockerfiles, build graphs, the OCI runtime specification and bbolt. Pure."""

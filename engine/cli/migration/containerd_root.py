@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from engine.cli.migration import bolt
+from engine.formats import bolt
 from engine.lib.files import is_file
 from engine.lib.gocompat import regexp
 

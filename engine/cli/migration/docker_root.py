@@ -21,10 +21,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from engine.cli.migration import bolt
 from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.storage.tree.overlay_view import is_metacopy, path_below
+from engine.formats import bolt
 from engine.lib.files import is_directory, is_file, is_link, names_in
 
 Document = dict[str, Any]

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from engine.cli.migration import bolt
 from engine.cli.migration.containerd_root import ContainerdRoot
+from engine.formats import bolt
 from tests.support.engine import Engine, add_namespace, run_ishmaeld, running_engine
 from tests.support.images import busybox_layer, image_of, write_docker_archive
 from tests.support.layouts import Layout

@@ -19,7 +19,6 @@ from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ImportState, ObjectRef
 from engine.aggregates.values.container import compose
 from engine.cli.migration import (
-    bolt,
     checks,
     conflicts,
     containers,
@@ -42,6 +41,7 @@ from engine.cli.migration.source import DockerObjects
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig, RuntimeConfig
 from engine.drivers.linux import mountinfo
+from engine.formats import bolt
 from engine.lib.errors import DriverError
 from engine.planning.imports import ImportStatus
 
