@@ -42,12 +42,12 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.tasks.fields import (
-    TIME_GRANULARITY_NS,
     DirectWriters,
     FolderFields,
     RevertFields,
     SharingFields,
 )
+from engine.drivers.linux.storage.tree.copying import TIME_GRANULARITY_NS
 from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,

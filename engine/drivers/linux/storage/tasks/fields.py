@@ -13,8 +13,6 @@ from engine.drivers.linux.supervisor.confinement.plans import IdMaps
 
 Tree = TypeVar("Tree")
 Fd = TypeVar("Fd")
-TIME_GRANULARITY_NS = 1_000_000_000
-"""A file that has changed within this time may change again without getting another time stamp."""
 
 
 class RootFields(TypedDict, Generic[Tree, Fd]):

@@ -18,6 +18,8 @@ from engine.drivers.linux.supervisor.confinement.plans import IdMaps, IdRanges
 from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
 
+TIME_GRANULARITY_NS = 1_000_000_000
+"""A file that has changed within this time may change again without getting another time stamp."""
 _COPY_BYTES = 1 << 24
 _COMPARE_BYTES = 1 << 20
 _SMALL_BYTES = 32 << 10

@@ -29,8 +29,14 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO, NamedTuple
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.tasks.fields import TIME_GRANULARITY_NS
-from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents, has_same_data, next_data
+from engine.drivers.linux.storage.tree.copying import (
+    TIME_GRANULARITY_NS,
+    Copy,
+    copy_attributes,
+    copy_extents,
+    has_same_data,
+    next_data,
+)
 from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.spilling import Table, file_of
 from engine.drivers.linux.storage.tree.walking import (
