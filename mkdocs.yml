@@ -47,8 +47,8 @@ nav:
       - Keep your data:
           - guides/undo.md
           - guides/snapshots.md
-          - guides/rollback.md
           - guides/updates.md
+          - guides/project-backups.md
           - guides/backup.md
       - Run a server:
           - guides/unattended.md
@@ -97,6 +97,7 @@ nav:
       - reference/ishmaeld.md
       - reference/replay.md
       - reference/config.md
+      - reference/upgrades.md
       - reference/api-extensions.md
       - reference/differences.md
       - reference/supported.md
@@ -130,6 +131,7 @@ nav:
           - internals/design/images.md
           - internals/design/storage.md
           - internals/design/undo.md
+          - internals/design/upgrades.md
           - internals/design/disk.md
           - internals/design/build.md
           - internals/design/network.md

@@ -43,9 +43,6 @@ services:
         exec httpd -f -h /data
     ports: ["8080:80"]
     volumes: [data:/data]
-    labels:
-      ishmael.snapshot: /data
-      ishmael.on-failed-update: rollback-with-data
 volumes:
   data:
 """
@@ -67,8 +64,9 @@ class Host:
         self.engine: subprocess.Popen[bytes] | None = None
         plugins = [str(Path(sys.executable).parent), f"{TOOLS}/usr/libexec/docker/cli-plugins"]
         (root / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": plugins}))
-        (root / "daemon.json").write_text("{}")
+        (root / "daemon.json").write_text(json.dumps({"deployment-observation": 3}))
         (root / "compose.yaml").write_text(COMPOSE_FILE)
+        (root / "compose.override.yaml").write_text("services: {web: {pull_policy: never}}")  # There is no network.
         self._environment = {
             "PATH": f"{TOOLS}/cli/usr/bin:{os.environ['PATH']}",
             "DOCKER_HOST": f"unix://{root}/engine.sock",
@@ -183,11 +181,10 @@ def explain_a_failure(host: Host) -> None:
 
 
 def take_back_an_update(host: Host) -> None:
-    heading("2. An update deletes the orders and crashes. The engine takes it back, with the data.")
-    host.type("VERSION=2 docker compose up -d")
-    show("\nThe engine waits ten seconds, in case you want to repair it yourself.")
-    host.wait_until("docker why shop | grep 'It was rolled back'")
-    host.type("docker why shop")
+    heading("2. An update deletes the orders and crashes. `docker upgrade` takes it back, with the data.")
+    show("The engine watches a version for a minute. This demo has shortened that to three seconds.")
+    host.type("VERSION=2 docker upgrade", "the old version works again", status=3)
+    host.type("docker why shop", "migration failed")
     host.show_the_orders()
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import deployment, kept, plugin, snapshot, volume
+from engine.aggregates import kept, legacy_deployments, plugin, snapshot, upgrade, volume
 from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
@@ -39,7 +39,6 @@ CONTENT = content.DECIDER
 CURSOR = cursor.DECIDER
 DAEMON = daemon.DECIDER
 CONDITIONS = conditions.DECIDER
-DEPLOYMENT = deployment.DECIDER
 DISK = disk.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
@@ -49,6 +48,7 @@ IMAGE = image.DECIDER
 IMAGE_NAME = image_name.DECIDER
 IMPORT = imports.DECIDER
 KEPT = kept.DECIDER
+LEGACY_DEPLOYMENTS = legacy_deployments.DECIDER
 MANIFEST = manifest.DECIDER
 MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
@@ -62,6 +62,7 @@ SECRET = secret.DECIDER
 SEGMENT = segment.DECIDER
 SNAPSHOT = snapshot.DECIDER
 TRANSFER = transfer.DECIDER
+UPGRADE = upgrade.DECIDER
 VOLUME = volume.DECIDER
 
 ALL_DECIDERS: tuple[Decider[Any], ...] = (
@@ -71,7 +72,6 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     CONTENT,
     CURSOR,
     DAEMON,
-    DEPLOYMENT,
     DISK,
     DRIFT,
     CONDITIONS,
@@ -82,6 +82,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     IMAGE_NAME,
     IMPORT,
     KEPT,
+    LEGACY_DEPLOYMENTS,
     MANIFEST,
     MEMBERSHIP,
     NAME,
@@ -93,5 +94,6 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     SEGMENT,
     SNAPSHOT,
     TRANSFER,
+    UPGRADE,
     VOLUME,
 )

@@ -44,6 +44,10 @@ class ObjectKind(enum.Enum):
     CACHE = "cache"
 
 
+ObjectKey = tuple[ObjectKind, str]
+"""An object by its id, or a volume by its name."""
+
+
 class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An image, or only some of its names.
 

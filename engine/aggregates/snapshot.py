@@ -55,10 +55,12 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         source: The volume, folder or snapshot that is copied; "" for an archive.
         labels: The labels of the volume, with which a restore creates it again.
         limit: The volume's option `size`, or "".
-        keep_for_ns: How long the engine keeps it, unless a deployment has it. None for a user's snapshot.
+        keep_for_ns: How long the engine keeps it, unless an upgrade needs it. None for a user's snapshot.
         identity: See `Folder`.
         in_place: It is the restore of a volume that is overwritten like a folder, because it is a mount or a link,
             or because its present data is discarded.
+        left_out: The paths in a folder that it lacks, and that its restore leaves alone, such as `/media`.
+        has_any_size: The option `folder-snapshot-limit` applies neither to it, nor to what its restore replaces.
     """
 
     snapshot_id: str
@@ -69,6 +71,8 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     identity: str = ""
     project: ProjectData | None = None
     in_place: bool = False
+    left_out: tuple[str, ...] = ()
+    has_any_size: bool = False
 
 
 class SnapshotCommand(Command, frozen=True, kw_only=True):
@@ -148,6 +152,10 @@ class AbandonSwap(SnapshotCommand, frozen=True, kw_only=True):
     """Release the data of a failed restore. Does nothing to other snapshots."""
 
 
+class KeepSnapshot(SnapshotCommand, frozen=True, kw_only=True):
+    """Keep a snapshot until a user removes it. Does nothing unless it is ready, and would expire."""
+
+
 class RemoveSnapshot(SnapshotCommand, frozen=True, kw_only=True):
     pass
 
@@ -216,6 +224,12 @@ class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "snapshot.swap_abandoned"
 
 
+class SnapshotKept(Event, frozen=True, kw_only=True):
+    """A snapshot that the engine has taken no longer expires."""
+
+    NAME: ClassVar[str] = "snapshot.kept"
+
+
 class SnapshotRemoveRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "snapshot.remove_requested"
 
@@ -234,6 +248,7 @@ SnapshotEvent = (
     | SnapshotSwapped
     | SnapshotSwapFailed
     | SnapshotSwapAbandoned
+    | SnapshotKept
     | SnapshotRemoveRequested
     | SnapshotRemoved
 )
@@ -248,6 +263,7 @@ SnapshotCommands = (
     | ReportSnapshotSwapped
     | ReportSwapFailed
     | AbandonSwap
+    | KeepSnapshot
     | RemoveSnapshot
     | ReportSnapshotRemoved
 )
@@ -277,10 +293,11 @@ TRANSITIONS: dict[tuple[SnapshotStatus, type[Event]], tuple[SnapshotStatus, str]
     (S.COPYING, SnapshotSwapRequested): (S.SWAPPING, "user"),
     (S.HOLDING, SnapshotSwapRequested): (S.SWAPPING, "user"),
     (S.READY, SnapshotSourceReleased): (S.READY, "snapshots reactor"),
-    (S.READY, SnapshotSwapRequested): (S.SWAPPING, "rollback workflow"),
+    (S.READY, SnapshotSwapRequested): (S.SWAPPING, "upgrade workflow"),
     (S.SWAPPING, SnapshotSwapped): (S.READY, "snapshots reactor"),
     (S.SWAPPING, SnapshotSwapFailed): (S.READY, "snapshots reactor"),
     (S.READY, SnapshotSwapAbandoned): (S.READY, "user"),
+    (S.READY, SnapshotKept): (S.READY, "upgrade workflow"),
     (S.READY, SnapshotRemoveRequested): (S.REMOVING, "user"),
     (S.REMOVING, SnapshotRemoved): (S.ABSENT, "snapshots reactor"),
 }
@@ -386,6 +403,8 @@ def evolve(state: SnapshotState, event: SnapshotEvent) -> SnapshotState:
             return replace(state, error=event.error)
         case SnapshotSwapAbandoned():
             return replace(state, is_abandoned=True)
+        case SnapshotKept():
+            return replace(state, spec=replace(state.spec, keep_for_ns=None))
         case SnapshotFailed() | SnapshotSwapped() | SnapshotRemoveRequested():
             return state
         case _:
@@ -423,6 +442,8 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
             return (SnapshotSwapFailed(error=command.error),) if state.status is S.SWAPPING else ()
         case AbandonSwap():
             return _ending(state, SnapshotSwapAbandoned()) if state.is_stuck else ()
+        case KeepSnapshot():
+            return (SnapshotKept(),) if state.status is S.READY and state.expires_at is not None else ()
         case RemoveSnapshot():
             if state.status is not S.READY or state.paused:
                 raise no_such_snapshot(state.reference)

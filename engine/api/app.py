@@ -12,7 +12,7 @@ from quart import Blueprint
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import ContainerLookup
-from engine.api.routes import deployments, imports, networks, plugins, snapshots, undo, volumes
+from engine.api.routes import imports, networks, plugins, snapshots, undo, upgrades, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
     attach,
@@ -29,6 +29,7 @@ from engine.api.routes.container import (
 from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis, disk_usage, drift, events, info, supervisor, why
+from engine.api.upgrade_gate import UpgradeGate
 from engine.eventlog.store import StateStore
 from engine.version import parse_min_api_version
 
@@ -41,6 +42,7 @@ def create_app(backends: Backends) -> EngineApp:
     app.any_host_name = config.tls is not None
     if (identifier := backends.client_identifier) is not None:
         app.container_lookup = ContainerLookup(identifier, partial(_container_name, backends.store))
+    app.innermost = (UpgradeGate(backends.upgrade_sessions, backends.store.views),)
     for blueprint in blueprints(backends):
         app.register_blueprint(blueprint)
     return app
@@ -84,10 +86,10 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         registry.blueprint(backends.images.queries),
         networks.blueprint(backends.networks, backends.connections, store.views),
         volumes.blueprint(backends.volumes, backends.swarm, config.data_root),
-        snapshots.blueprint(store, backends.snapshots, backends.retention, backends.deployments),
+        snapshots.blueprint(store, backends.snapshots, backends.retention),
         imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),
-        deployments.blueprint(backends.rollbacks, backends.upgrades, backends.swarm),
+        upgrades.blueprint(backends.upgrades, backends.rollbacks, backends.swarm),
         build.blueprint(
             store, backends.retention, backends.builder, backends.images.host_platform, experimental=config.experimental
         ),

@@ -26,17 +26,17 @@ from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.logs import ContainerLogs
 from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
-from engine.operations.deployments.history import DeploymentHistory
-from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.disk_usage import Sizes
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
-from engine.operations.rollback.requests import RollbackOperations
 from engine.operations.supervisor import SupervisorOperations
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.undo.successors import SuccessorRemover
+from engine.operations.upgrade.rollbacks import RollbackOperations
+from engine.operations.upgrade.runs import UpgradeRuns
+from engine.operations.upgrade.sessions import Sessions
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.image.reactor import ImageReactor
@@ -83,8 +83,8 @@ class Backends:
     snapshots: SnapshotOperations
     undo: UndoOperations
     successors: SuccessorRemover
-    deployments: DeploymentHistory
-    upgrades: UpgradeOperations
+    upgrades: UpgradeRuns
+    upgrade_sessions: Sessions
     supervisor: SupervisorOperations
     rollbacks: RollbackOperations
     retention: RetentionPolicy

@@ -33,7 +33,7 @@ DELETING = ActionGroup(
     Risk.PLAIN,
     "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
     "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
-    "snapshot.remove undo.forget deployment.remove deployment.report",
+    "snapshot.remove undo.forget upgrade.remove",
     "They delete data.",
 )
 GROUPS = (
@@ -53,7 +53,7 @@ GROUPS = (
         "They replace the images that others run. An import also fetches any URL that the host can reach.",
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
-    ActionGroup(Risk.ROOT, "deployment.rollback", "It starts earlier containers, also privileged ones."),
+    ActionGroup(Risk.ROOT, "upgrade.rollback upgrade.run", "They start earlier containers, also privileged ones."),
     ActionGroup(
         Risk.ROOT,
         "import.container import.image import.network import.progress import.status import.volume",
@@ -97,9 +97,9 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "container.egress image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
+        "container.egress image.list network.list snapshot.list undo.list upgrade.list upgrade.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
-        "deployment.progress supervisor.inspect system.health system.info system.ping system.version",
+        "upgrade.outcome supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
     ),
     ActionGroup(
@@ -112,7 +112,8 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "exec.kill drift.check deployment.check deployment.run supervisor.replace swarm.leave swarm.unlock",
+        "exec.kill drift.check upgrade.plan upgrade.continue upgrade.report "
+        "supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),
     DELETING,

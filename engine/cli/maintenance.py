@@ -14,8 +14,7 @@ import trio
 
 from engine.aggregates.snapshot import SnapshotStatus
 from engine.aggregates.swarm.membership import AddressRequest
-from engine.aggregates.values.labels import OnFailedUpdate
-from engine.aggregates.values.volume.folders import Folder, parse_data
+from engine.aggregates.values.volume.folders import Folder
 from engine.cli.doctor import unix_socket
 from engine.cli.migration import migrate
 from engine.cli.migration.docker_root import DockerRoot
@@ -29,7 +28,6 @@ from engine.eventlog.salvage import salvage
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.files import exists
 from engine.lib.printable import printable
-from engine.planning.rollback.unmarked import WAYS_OUT
 from engine.projections.events.feed import EventsFeed
 from engine.projections.views import Views
 from engine.version import ENGINE_VERSION
@@ -96,20 +94,13 @@ def _read_unlock_key(path: Path) -> bytes:
         raise ConfigError(f"{path}: {error}") from error
 
 
-def _about_shares(views: Views) -> Iterator[str]:
-    """Yield a warning for each project that a rollback cannot restore. Raises ConfigError for an unfinished restore."""
-    unfinished = [each.data for each in views.snapshots if each.is_stuck or each.status is SnapshotStatus.SWAPPING]
-    unfinished += (data for rollback in views.deployments.rollbacks.values() for data in rollback.restored_data)
-    for data in unfinished:
-        if isinstance(data, Folder) and (kind := bootstrap.remote_type(data.name)):
-            problem = f"The restore of {data.name} is unfinished, and this version does not restore on {kind}"
+def _check_no_restore_on_share(views: Views) -> None:
+    """Raise ConfigError for an unfinished restore that this version would refuse to continue."""
+    for snapshot in views.snapshots:
+        is_unfinished = snapshot.is_stuck or snapshot.status is SnapshotStatus.SWAPPING
+        if is_unfinished and isinstance(snapshot.data, Folder) and (kind := bootstrap.remote_type(snapshot.volume)):
+            problem = f"The restore of {snapshot.volume} is unfinished, and this version does not restore on {kind}"
             raise ConfigError(f"{problem}. Wait for it, or if it has failed, follow the advice in `docker info`.")
-    for history in views.deployments:
-        if history.current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA:
-            folders = (data for data in map(parse_data, sorted(history.current.marked)) if isinstance(data, Folder))
-            if shares := [folder.name for folder in folders if bootstrap.remote_type(folder.name)]:
-                problem = f"{', '.join(shares)} is on a network or FUSE file system, where a rollback restores nothing"
-                yield f"Warning: `docker upgrade` will not update {history.name}, because {problem}; {WAYS_OUT}."
 
 
 def _dry_run(config: DaemonConfig) -> Iterator[str]:
@@ -122,7 +113,7 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
     if salvaged.problem:
         raise ConfigError(f"Version {ENGINE_VERSION} would start read-only: {salvaged.statement}")
     is_supervisor_outdated = trio.run(bootstrap.check_supervisor, config)
-    warnings = list(_about_shares(views))
+    _check_no_restore_on_share(views)
     yield f"Version {ENGINE_VERSION} reads all {salvaged.position} events in {root}."
     yield ", ".join(f"{kind}: {len(getattr(views, kind))}" for kind in ("containers", "images", "networks", "volumes"))
     if running := sorted(state.name for state in views.containers if state.alive):
@@ -130,7 +121,6 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
         yield f"{verb}: {', '.join(running)}"
     if unfinished := sorted(state.name for state in views.containers if state.starting or state.stop):
         yield f"It would finish starting or stopping: {', '.join(unfinished)}"
-    yield from warnings
     if is_supervisor_outdated and running and config.live_restore:
         yield "Warning: the supervisor of these containers is from another build, and stays while any of them runs."
         yield "Some fixes wait for the new one. After the installation, `ishmaeld finish-upgrade` replaces it."

@@ -17,15 +17,16 @@ from signal import SIGKILL
 
 import trio
 
-from engine.aggregates.catalog import ALL_DECIDERS, DAEMON, DEPLOYMENT, SNAPSHOT, VOLUME
+from engine.aggregates.catalog import ALL_DECIDERS, DAEMON, LEGACY_DEPLOYMENTS, SNAPSHOT, UPGRADE, VOLUME
 from engine.aggregates.container.commands import ReportStartFailed, ReportUpdateFailed, StopContainer, UpdateContainer
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.restart import has_policy
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.deployment import AbortRollback, ReportRolledBack
-from engine.aggregates.snapshot import ReportSwapFailed, SnapshotState, SnapshotStatus
+from engine.aggregates.legacy_deployments import EndDeployments
+from engine.aggregates.snapshot import KeepSnapshot, ReportSwapFailed, SnapshotState, SnapshotStatus
 from engine.aggregates.system.daemon import ReportDaemonStopped
+from engine.aggregates.upgrade import AbortRollback, EndRollback, KeepUpgrade
 from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import HEX_ID, short
@@ -382,10 +383,18 @@ def _endings(log: Application, root: Path) -> Iterator[tuple[str, list[Command]]
     The engine would continue it as after a crash, but on the data that was written since the backup.
     """
     error = _UNKNOWN_OUTCOME
-    for scope in log.live(DEPLOYMENT):
-        if (history := log.state(DEPLOYMENT, scope)).rollback is not None:
-            abort = AbortRollback(scope=scope, error=error)
-            yield f"the rollback of {history.name}", [abort, ReportRolledBack(scope=scope, error=error)]
+    for project in log.live(UPGRADE):
+        if (state := log.state(UPGRADE, project)).rollback is not None:
+            abort = () if state.error else (AbortRollback(project=project, error=error),)
+            yield f"the rollback of {project}", [*abort, EndRollback(project=project, container_ids=())]
+        elif state.open is not None:
+            yield f"the upgrade of {project}", [KeepUpgrade(project=project, container_ids=(), has_failed=True)]
+    for scope in log.live(LEGACY_DEPLOYMENTS):
+        if log.state(LEGACY_DEPLOYMENTS, scope).rollback is not None:
+            kept = [
+                KeepSnapshot(reference=each) for each in dict.fromkeys(log.state(LEGACY_DEPLOYMENTS, scope).snapshots)
+            ]
+            yield f"the rollback of {scope.partition('/')[2]}", [*kept, EndDeployments(scope=scope)]
     for reference in log.live(SNAPSHOT):
         if (snapshot := log.state(SNAPSHOT, reference)).status is SnapshotStatus.SWAPPING:
             yield f"the restore of {snapshot.volume}", [ReportSwapFailed(reference=reference, error=error)]

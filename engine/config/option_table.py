@@ -145,14 +145,18 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "deployment-observation",
         Kind.NUMBER,
-        "seconds that a deployment's essential services must run without trouble before it is good",
+        "seconds that a project must work without a break before `docker upgrade` keeps the new version",
         field="deployment_observation_s",
     ),
-    _option("deployments-kept", Kind.NUMBER, "earlier deployments that a project keeps besides the rollback target"),
+    _option(
+        "deployments-kept",
+        Kind.NUMBER,
+        "earlier upgrades that `docker rollback --to` can take back, besides the last one",
+    ),
     _option(
         "folder-snapshot-limit",
         Kind.SIZE,
-        "size of the largest bind folder that gets snapshots",
+        "size of the largest bind folder that gets snapshots; for `docker upgrade`, also of the largest volume",
         field="folder_snapshot_bytes_max",
     ),
     _option("on-unhealthy", Kind.TEXT, "what happens to unhealthy containers with a restart policy: none or restart"),

@@ -26,14 +26,18 @@ from engine.operations.container.files import ContainerFiles
 from engine.operations.container.logs import ContainerLogs
 from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
-from engine.operations.deployments.tags import TagChecks
-from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
 from engine.operations.supervisor import SupervisorOperations
 from engine.operations.swarm.access import SwarmAccess, SwarmBackend
 from engine.operations.undo.successors import SuccessorRemover
+from engine.operations.upgrade.planner import UpgradePlanner
+from engine.operations.upgrade.rehearsal import RollbackRehearsal
+from engine.operations.upgrade.rollbacks import RollbackOperations
+from engine.operations.upgrade.runs import UpgradeRuns
+from engine.operations.upgrade.survey import DataSurvey
+from engine.operations.upgrade.tags import TagChecks
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.reactors.container.files.trees import ContainerTrees
 from engine.reactors.container.output.console import Consoles
@@ -59,6 +63,7 @@ def create_backends(
     snapshots = reactors.snapshot_operations
     volumes = VolumeOperations(store, settings, reactors.volumes, snapshots, retention, sizes, reactors.dry_runs)
     consoles = Consoles(drivers.streams)
+    upgrades, rollbacks = _upgrades_and_rollbacks(store, settings, drivers, reactors)
     return Backends(
         store=store,
         settings=settings,
@@ -67,7 +72,7 @@ def create_backends(
         inspect_drivers=InspectDrivers(drivers.host, drivers.folders, drivers.rootfs),
         explainer=drivers.explainer,
         client_identifier=drivers.client_identifier,
-        creation=CreateOperations(store, reactors.creator, swarm, reactors.deployments, drivers.networks),
+        creation=CreateOperations(store, reactors.creator, swarm, drivers.networks),
         containers=reactors.container_operations,
         container_pruner=ContainerPruner(store, reactors.container_operations, sizes, reactors.dry_runs),
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
@@ -85,10 +90,10 @@ def create_backends(
         snapshots=snapshots,
         undo=reactors.undo_operations,
         successors=_successor_remover(store, reactors, networks, volumes),
-        deployments=reactors.deployments,
-        upgrades=_upgrades(store, reactors, can_pause=settings.config.can_pause),
-        supervisor=SupervisorOperations(store, reactors.deployments, drivers.runtime.is_outdated),
-        rollbacks=reactors.rollbacks,
+        upgrades=upgrades,
+        upgrade_sessions=reactors.upgrade_sessions,
+        supervisor=SupervisorOperations(store, drivers.runtime.is_outdated),
+        rollbacks=rollbacks,
         retention=retention,
         sizes=sizes,
         refusals=Refusals(store),
@@ -102,12 +107,22 @@ def create_backends(
     )
 
 
-def _upgrades(store: StateStore, reactors: Reactors, *, can_pause: bool) -> UpgradeOperations:
-    tags = TagChecks(store, reactors.images.queries, reactors.images.enforcer)
-    removals = ImageRemovals(store, reactors.images, reactors.retention, reactors.dry_runs)
+def _upgrades_and_rollbacks(
+    store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors
+) -> tuple[UpgradeRuns, RollbackOperations]:
+    images = reactors.images
     snapshots = reactors.snapshot_operations
-    return UpgradeOperations(
-        store, reactors.deployments, snapshots, tags, removals, reactors.reporter, can_pause=can_pause
+    undo = reactors.undo_operations
+    observer = reactors.project_observer
+    sessions = reactors.upgrade_sessions
+    rehearsal = RollbackRehearsal(store, undo, snapshots, images.enforcer, reactors.retention, reactors.host_checks)
+    survey = DataSurvey(store, settings, snapshots, drivers.snapshots)
+    planner = UpgradePlanner(store, settings, observer, survey, rehearsal, snapshots, images.configs)
+    tags = TagChecks(store, images.queries, images.enforcer)
+    removals = ImageRemovals(store, images, reactors.retention, reactors.dry_runs)
+    return (
+        UpgradeRuns(store, planner, observer, sessions, tags, removals),
+        RollbackOperations(store, observer, sessions, rehearsal, undo, snapshots),
     )
 
 

@@ -37,9 +37,9 @@ from engine.daemon.daemon_events import DaemonEventRecorder
 from engine.daemon.listeners import unix_listener
 from engine.daemon.monitoring.conditions import checks
 from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
+from engine.daemon.monitoring.conditions.projects import failed_restores, failing_containers, upgrades
 from engine.daemon.monitoring.conditions.services import ServiceCheck
 from engine.daemon.monitoring.conditions.swarm import swarm_conditions
-from engine.daemon.monitoring.conditions.updates import failed_restores, updates
 from engine.daemon.monitoring.startup import start_tracing, start_webhooks
 from engine.daemon.reactors import Loaders, Reactors
 from engine.daemon.roots import engine_id
@@ -294,8 +294,8 @@ class Engine:
             partial(checks.lost_keys, store),
             partial(checks.lost_networks, views),
             partial(checks.stuck_steps, store),
-            partial(updates, store, self._reactors.deployments),
-            self._reactors.rollback_readiness.conditions,
+            partial(upgrades, views),
+            partial(failing_containers, store, self._reactors.project_observer),
             partial(failed_restores, store),
             partial(checks.dropped_output, views, drivers.runtime, config.exec_root),
             partial(checks.outdated_supervisor, drivers.runtime),
@@ -417,7 +417,7 @@ class Engine:
 
     async def stop_containers(self, cause: Cause = shutdown.CAUSE) -> None:
         """Stop all containers with the engine, and unmount their volumes."""
-        self._reactors.cancel_undo_and_rollback()
+        self._reactors.cancel_workflows()
         await self._reactors.swarm.stop()  # first, or it would replace its tasks
         async with cancelled_at_exit() as nursery:
             nursery.start_soon(self._keep_room_for_stops)

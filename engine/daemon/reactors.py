@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 import trio
 
-from engine.aggregates.kept import ObjectKind
+from engine.aggregates.kept import ObjectKey, ObjectKind
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.builder.loader import BuilderLoader, LoadBuilder
@@ -31,9 +31,6 @@ from engine.lib.concurrency.bulkhead import run_forever
 from engine.operations.container.create import ContainerAdjuster, ContainerCreator
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.new_mounts import NewMounts
-from engine.operations.deployments.history import DeploymentHistory
-from engine.operations.deployments.reporter import UpdateReporter
-from engine.operations.deployments.watch import DeploymentWatch
 from engine.operations.disk.alarm import DiskAlarm
 from engine.operations.disk.reclaim import SpaceReclaimer
 from engine.operations.disk.volume_sizes import VolumeSizeWatch
@@ -41,16 +38,17 @@ from engine.operations.disk.watch import DiskWatch
 from engine.operations.disk_usage import Sizes
 from engine.operations.dry_runs import DryRuns
 from engine.operations.network.lifecycle import NetworkOperations
-from engine.operations.rollback.automatic import AutomaticRollback
-from engine.operations.rollback.readiness import RollbackReadiness
-from engine.operations.rollback.requests import RollbackOperations
-from engine.operations.rollback.workflow import RollbackWorkflow
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.undo.workflow import UndoWorkflow
+from engine.operations.upgrade.expiry import UpgradeExpiry
+from engine.operations.upgrade.legacy import end_deployments
+from engine.operations.upgrade.observer import ProjectObserver
+from engine.operations.upgrade.rollback_workflow import RollbackWorkflow
+from engine.operations.upgrade.sessions import Sessions
+from engine.operations.upgrade.workflow import UpgradeWorkflow
 from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.rollback.targets import ObjectKey
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.kept_files import KeptFileReactor
 from engine.reactors.network.group import NetworkReactorGroup
@@ -145,16 +143,8 @@ class Reactors:
             self._reclaimer,
             self.volume_sizes,
             self._disk_watch,
-            DeploymentWatch(
-                store,
-                settings.config,
-                self.deployments,
-                self.snapshot_operations,
-                (self._automatic.respond, self.reporter.tell_when_due),
-            ),
-            self.reporter,
-            self._rollback_workflow,
-            self.rollback_readiness,
+            self._upgrade_workflow,
+            UpgradeExpiry(store, settings.config, self.snapshot_operations),
             self.swarm,
         )
 
@@ -204,13 +194,12 @@ class Reactors:
         self.snapshot_operations = SnapshotOperations(
             store, self._snapshots, drivers.snapshots, drivers.volumes, drivers.meter, drivers.process_table
         )
-        self.deployments = DeploymentHistory(store, settings, self.snapshot_operations, drivers.host)
-        mounts = NewMounts(store, parts.storage, self.volumes.plugins, drivers.snapshots)
+        mounts = NewMounts(store, parts.storage, self.volumes.plugins)
         self.creator = ContainerCreator(
             store, settings, self.images, adjuster, parts.removal_delay, mounts, drivers.plugins
         )
         self.container_operations = ContainerOperations(
-            store, settings, parts.removal_delay, self.deployments, self.retention, parts.storage.mounts
+            store, settings, parts.removal_delay, self.retention, parts.storage.mounts
         )
         self.host_checks = HostChecks(store, parts.storage, parts.devices, drivers.process_table, drivers.snapshots)
         files = FileChecks(store, drivers.blobs, drivers.layers, drivers.volumes, drivers.kept_files, self.placements)
@@ -295,25 +284,19 @@ class Reactors:
         )
         self.disk_alarm = DiskAlarm(store, config, watch, self._reclaimer, self.sizes)
         self.volume_sizes = VolumeSizeWatch(store.views, self.retention, watch, drivers.volumes)
-        self._undo_workflow = UndoWorkflow(store, settings, self._kept_files, watch, self.deployments, booted)
+        self._undo_workflow = UndoWorkflow(store, settings, self._kept_files, watch, booted)
         undo = self.undo_operations
         snapshots = self.snapshot_operations
-        self.rollbacks = RollbackOperations(
-            store, self.deployments, undo, snapshots, self.images.enforcer, self.retention, self.host_checks
-        )
-        has_texts = any(hook.format for hook in self._settings.config.webhooks)
-        self.reporter = UpdateReporter(store, self.deployments, tells_all=has_texts)
-        self._automatic = AutomaticRollback(store, self.deployments, self.rollbacks, booted)
-        self.rollback_readiness = RollbackReadiness(store, self.deployments, self.rollbacks, snapshots, watch)
+        containers = self.container_operations
         no_swarm = SwarmAccess(store, self.retention)
-        self._rollback_workflow = RollbackWorkflow(
-            store,
-            self.deployments,
-            self.container_operations,
-            NetworkOperations(store, no_swarm, self.network_planning, self.retention, self.dry_runs),
-            undo,
-            snapshots,
-            booted,
+        networks = NetworkOperations(store, no_swarm, self.network_planning, self.retention, self.dry_runs)
+        self.upgrade_sessions = Sessions(store)
+        self.project_observer = observer = ProjectObserver(
+            store, settings, drivers.meter, drivers.process_table, booted
+        )
+        rollbacks = RollbackWorkflow(store, observer, containers, networks, undo, snapshots)
+        self._upgrade_workflow = UpgradeWorkflow(
+            store, self.upgrade_sessions, observer, containers, snapshots, rollbacks
         )
 
     def _other_processes(self) -> tuple[str, ...]:
@@ -338,18 +321,18 @@ class Reactors:
         await self.reconcile.run()
         await self.images.recover()
         await self.builds.recover()
+        await end_deployments(self._store)
         after = self._store.log.position
         for reactor in self.in_order:
             await nursery.start(reactor.run, after)
         run_forever(nursery, "backlog", partial(self._store.backlog.run, self._store.log))
         nursery.start_soon(self.drift.watch, name="drift")
 
-    def cancel_undo_and_rollback(self) -> None:
+    def cancel_workflows(self) -> None:
         """Leave their work to the next engine. They would take a dependency that a shutdown stops for a failed one."""
         self._kept_files.cancel_scope.cancel()
         self._undo_workflow.cancel_scope.cancel()
-        self._rollback_workflow.cancel_scope.cancel()
-        self._automatic.is_shutting_down = True
+        self._upgrade_workflow.cancel_scope.cancel()
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration."""

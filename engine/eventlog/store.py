@@ -79,8 +79,8 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
         return decrypt_strings(self.vault, state.env)
 
     def requester(self, cause: Cause) -> Requester:
-        """Return what a container records about a request that is made now."""
-        return Requester(actor=cause.actor, correlation=cause.correlation, position=self.log.position)
+        """Return what a container records about a request."""
+        return Requester(actor=cause.actor, correlation=cause.correlation)
 
     def newest(self, container_id: str) -> ContainerState:
         """Return the newest state, including uncommitted events, for composing transactions (`Application.newest`)."""

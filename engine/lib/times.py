@@ -1,4 +1,4 @@
-"""Parses the times that users give to `replay` and to `docker rollback`.
+"""Parses the times that users give to `replay`.
 
 `03:00`, `yesterday`, `monday 14:30`, `2026-11-23T19:00`, `2026-11-23` and unix seconds are in the user's time zone
 unless they name one. `10m ago`, `2 hours ago` and `1h30m` are before now. `last night` is a range, and valid only as a

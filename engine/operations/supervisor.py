@@ -12,18 +12,13 @@ import msgspec
 from engine.aggregates.catalog import DAEMON
 from engine.aggregates.container.lifecycle import STARTABLE
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import Verdict
 from engine.aggregates.kept import KeptStatus
 from engine.aggregates.snapshot import SnapshotStatus
 from engine.aggregates.system.daemon import ReplaceSupervisor
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.lib.printable import abridged
-from engine.operations.deployments.history import DeploymentHistory
 from engine.planning.container.resumption import Fate, fates, unfinished_jobs
-from engine.planning.rollback.automatic import trigger_of
-from engine.planning.rollback.observations import observe
-from engine.planning.rollback.verdicts import next_change_at
 
 _NAMES_MAX = 5
 _BUSY = (SnapshotStatus.COPYING, SnapshotStatus.HOLDING, SnapshotStatus.SWAPPING)
@@ -44,9 +39,8 @@ class SupervisorStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal
 class SupervisorOperations:
     """Checks and records requests to replace the supervisor."""
 
-    def __init__(self, store: StateStore, deployments: DeploymentHistory, is_outdated: Callable[[], bool]) -> None:
+    def __init__(self, store: StateStore, is_outdated: Callable[[], bool]) -> None:
         self._store = store
-        self._deployments = deployments
         self._is_outdated = is_outdated
 
     def status(self) -> SupervisorStatus:
@@ -87,15 +81,8 @@ class SupervisorOperations:
 
     def _work_in_progress(self) -> Iterator[str]:
         views = self._store.views
-        now = self._deployments.now()
-        for history in views.deployments:
-            current = history.current
-            is_untried = current.is_update and current.verdict is Verdict.UNTRIED
-            is_observed = is_untried and next_change_at(current, observe(current, views, now), now) is not None
-            if history.rollback or (history.awaits_response and trigger_of(history.attempted, views)):
-                yield f"the rollback of {history.name}"
-            elif is_observed or self._deployments.is_beginning(history.scope):
-                yield f"the update of {history.name}, which has no verdict yet"
+        for locked in views.upgrades.locked.values():
+            yield f"the {'rollback' if locked.rollback else 'upgrade'} of {locked.project}"
         for snapshot in views.snapshots:
             if snapshot.status in _BUSY and not snapshot.is_stuck:
                 yield f"the snapshot or restore of {snapshot.volume}"

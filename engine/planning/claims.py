@@ -15,17 +15,16 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, IMAGE, NETWORK, VOLUME
+from engine.aggregates.catalog import CONTAINER, IMAGE, NETWORK, UPGRADE, VOLUME
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider
 from engine.aggregates.image.image import ImageStatus
-from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind
+from engine.aggregates.kept import KeptState, KeptStatus, ObjectKey, ObjectKind
 from engine.aggregates.volume import VolumeState, released
 from engine.lib.errors import Reason, Rejected
-from engine.planning.rollback import targets
-from engine.planning.rollback.targets import ObjectKey
 from engine.planning.transactions import release_volume, volume_names
+from engine.planning.upgrade import targets
 from engine.projections.containers import Containers, images_of, networks_of
 from engine.projections.images import Images
 from engine.projections.views import Views
@@ -36,11 +35,12 @@ S = TypeVar("S")
 class Claim(enum.Enum):
     """A kind of reason to keep an object."""
 
-    IN_USE = "a container or a child image uses it, or a running boot, undo, rollback, build or transfer holds it"
+    IN_USE = (
+        "a container or a child image uses it, or a running boot, undo, upgrade, rollback, build or transfer holds it"
+    )
     LABEL = "it is labelled to be kept"
-    ROLLBACK_TARGET = "the current deployment of a project, or its rollback target, has it"
-    ROLLBACK = "a deployment of a project has it"
-    ROLLBACK_OF_REMOVED = "a deployment has it, even if that project has been removed"
+    ROLLBACK_TARGET = "the rollback of a project's last upgrade needs it"
+    ROLLBACK = "the rollback of an upgrade needs it"
     UNDO = "a removed container that undo can restore has it"
 
 
@@ -62,11 +62,11 @@ class Deleter(enum.Enum):
 STOPPED_BY: dict[Deleter, tuple[Claim, ...]] = {
     Deleter.PRUNE: (Claim.IN_USE, Claim.LABEL),
     Deleter.PRUNE_OF_PROTECTED: (Claim.IN_USE,),
-    Deleter.CACHE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED, Claim.UNDO),
-    Deleter.UPGRADE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED),
+    Deleter.CACHE: (Claim.IN_USE, Claim.ROLLBACK, Claim.UNDO),
+    Deleter.UPGRADE: (Claim.IN_USE, Claim.ROLLBACK),
     Deleter.UNDO_SPACE: (Claim.IN_USE, Claim.ROLLBACK_TARGET),
     Deleter.UNDO_NUMBER: (Claim.IN_USE, Claim.ROLLBACK),
-    Deleter.UNDO_AGE: (Claim.IN_USE, Claim.ROLLBACK_OF_REMOVED),
+    Deleter.UNDO_AGE: (Claim.IN_USE, Claim.ROLLBACK),
 }
 """A prune takes what a rollback or an undo needs, because undo then keeps it for them."""
 
@@ -224,10 +224,8 @@ class Claims:
         kind, name = key
         if kind is ObjectKind.CONTAINER and self._views.kept.is_restoring(name):
             return True  # An undo starts it when its dependencies are ready.
-        # Between the steps of a rollback, no container may refer to the object.
-        pending = (history.rollback for history in self._log.pending(DEPLOYMENT) if history.rollback)
-        rollbacks = (*self._views.deployments.rollbacks.values(), *pending)
-        return any(key in targets.objects_of((*rollback.wanted, *rollback.former)) for rollback in rollbacks)
+        locked = (*self._views.upgrades.locked.values(), *(s for s in self._log.pending(UPGRADE) if s.is_locked))
+        return any(key in targets.objects_in_progress(state, self._views) for state in locked)
 
     def _is_labelled(self, key: ObjectKey) -> bool:
         kind, name = key
@@ -240,7 +238,7 @@ class Claims:
     def _kept_for(self, claim: Claim) -> set[ObjectKey]:
         """Return the objects with a claim for a rollback or an undo. A deleter asks for many, so they are cached."""
         views = self._views
-        revision = views.deployments.revision if claim is Claim.ROLLBACK_OF_REMOVED else self._log.position
+        revision = views.upgrades.revision if claim is not Claim.UNDO else self._log.position
         if claim not in self._cached or self._cached[claim][0] != revision:
             self._cached[claim] = (revision, _KEPT_FOR[claim](views))
         return self._cached[claim][1]
@@ -269,7 +267,6 @@ def _needed_for_undo(views: Views) -> set[ObjectKey]:
 
 _KEPT_FOR: dict[Claim, Callable[[Views], set[ObjectKey]]] = {
     Claim.ROLLBACK_TARGET: targets.protected_objects,
-    Claim.ROLLBACK: lambda views: targets.deployed_objects(targets.active_histories(views)),
-    Claim.ROLLBACK_OF_REMOVED: lambda views: targets.deployed_objects(views.deployments),
+    Claim.ROLLBACK: lambda views: targets.rollback_objects(views.upgrades),
     Claim.UNDO: _needed_for_undo,
 }

@@ -11,8 +11,8 @@ from engine.aggregates.values.ids import ContainerID
 from engine.config.disk import limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles
 from engine.planning.claims import Claims, Deleter
-from engine.planning.rollback import targets
 from engine.planning.undo.limits import HEADROOM, sizes_of
+from engine.planning.upgrade import targets
 from engine.projections.views import Views
 
 SHRUNK_SHARE = 0.9
@@ -133,9 +133,9 @@ def protected_sizes(views: Views) -> dict[str, int]:
     records = targets.records_of(targets.protected_objects(views), views)
     sizes = sizes_of(views.kept.listed(), views.images)
     totals = {}
-    for history in targets.active_histories(views):
-        kept = filter(None, map(records.get, targets.objects_of(targets.protected_members(history))))
-        references = {reference for deployment in targets.protected(history) for reference in deployment.snapshots}
+    for state in (state for state in views.upgrades if targets.has_containers(state, views)):
+        kept = filter(None, map(records.get, targets.objects_of(targets.protected_members(state))))
+        references = {reference for upgrade in targets.protected(state) for reference in upgrade.snapshots}
         snapshots = filter(None, map(views.snapshots.ready, references))
-        totals[history.name] = sum(sizes.get(r.kept_id, 0) for r in kept) + sum(s.size_bytes for s in snapshots)
+        totals[state.project] = sum(sizes.get(r.kept_id, 0) for r in kept) + sum(s.size_bytes for s in snapshots)
     return totals

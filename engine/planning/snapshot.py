@@ -7,13 +7,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
-from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.snapshot import ProjectData, SnapshotState
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
-from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, excluded_paths, marked_paths
+from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL, excluded_paths, included_paths
 from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.secrets import is_bind
@@ -28,9 +27,9 @@ FROM_OPTION = "from"
 
 
 def check_snapshot_label(labels: Mapping[str, str]) -> None:
-    """Raise Rejected(INVALID) if a volume's label asks for snapshots that cannot be taken."""
+    """Raise Rejected(INVALID) if a new volume has the label `ishmael.snapshot`, unless with its former value."""
     if (value := labels.get(SNAPSHOT_LABEL, ON_REPLACE)) not in (ON_REPLACE, ""):
-        raise Rejected(Reason.INVALID, f'invalid label {SNAPSHOT_LABEL}="{value}": for a volume, use "{ON_REPLACE}"')
+        raise Rejected(Reason.INVALID, f'invalid label {SNAPSHOT_LABEL}="{value}": it is for services, not volumes')
 
 
 def check_snapshot_name(name: str) -> None:
@@ -134,34 +133,21 @@ def writes_to(container: ContainerState, source: Data, views: Views) -> bool:
     return any(overlap(data, source) for data in sources_of(container, views, writable=True))
 
 
-def blocks_restore(container: ContainerState, sources: Iterable[Data], views: Views) -> bool:
-    """Return whether a container can write to one of the folders, or mounts one of the volumes."""
-    mounted = sources_of(container, views)
-    return any(writes_to(container, data, views) if isinstance(data, Folder) else data in mounted for data in sources)
-
-
 def mounts_only_above(container: ContainerState, source: Data, views: Views) -> bool:
     """Return whether a container can write to a folder only through the mount of a folder above it, if at all."""
     is_folder = isinstance(source, Folder)
     return is_folder and not any(is_within(data, source) for data in sources_of(container, views, writable=True))
 
 
-def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[Data]:
-    """Return the volumes and folders of a container that get a snapshot at each update.
+def included_folders(container: ContainerState, views: Views) -> list[Folder]:
+    """Return the writable folders that a container's label `ishmael.snapshot` includes.
 
-    A folder may be a huge share, so it gets a snapshot only if the label names its path.
+    A folder may be a huge share, so the snapshot of a container has it only if the label names its path.
     """
-    paths = marked_paths(container.config.labels or {})
-    marked = []
-    excluded = excluded_paths(container.config.labels or {})
-    for point in (point for point in container.mounts if point.destination not in excluded):
-        data = source_of(point, views)
-        volume = views.volumes.get(point.name)
-        is_named = point.destination in paths
-        is_implied = volume is not None and (ALL in paths or volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
-        if data and ((is_named and point.rw) if isinstance(data, Folder) else (is_named or is_implied)):
-            marked.append(data)
-    return list(dict.fromkeys(marked))
+    labels = container.config.labels or {}
+    paths = set(included_paths(labels)).difference(excluded_paths(labels))
+    sources = (source_of(point, views) for point in container.mounts if point.rw and point.destination in paths)
+    return [data for data in sources if isinstance(data, Folder)]
 
 
 def outermost_folders(data: Iterable[Data]) -> list[Folder]:
@@ -170,17 +156,15 @@ def outermost_folders(data: Iterable[Data]) -> list[Folder]:
     return [each for each in folders if not any(is_within(each, other) for other in folders if other != each)]
 
 
-def chosen_sources(
-    names: Collection[str], views: Views, also: Iterable[VolumeState | Folder] = ()
-) -> tuple[list[VolumeState | Folder], list[str]]:
-    """Resolve names of volumes, folders or containers to the volumes and folders that get a snapshot, besides `also`.
+def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
+    """Resolve names of volumes, folders or containers to the volumes and folders that get a snapshot.
 
     The second result has a warning for each volume that is left out.
 
     Raises:
         Rejected: A name stands for nothing that can have snapshots.
     """
-    chosen = {parse_data(each.name) for each in also}
+    chosen: set[Data] = set()
     for given in map(parse_data, names):
         if isinstance(data := resolved(given, views), Folder):
             if not any(data in sources_of(each, views, writable=True) for each in views.containers):
@@ -203,20 +187,17 @@ def chosen_sources(
     return sources, warnings
 
 
-def project_data(
-    name: str, views: Views, deployed: Iterable[VolumeState | Folder] = ()
-) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
+def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
     """Like `chosen_sources`, for the containers and volumes of a Compose project.
 
-    `deployed` is the marked data of its last deployment, which counts also if its containers are gone. The warnings
-    also name the data that would be lost if the project were moved to another host.
+    The warnings also name the data that would be lost if the project were moved to another host.
     """
     containers = views.containers.of_scope(f"project/{name}")
     if not containers:
         remedy = "after `docker compose down`, run `docker compose create` first"
         raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {name}; {remedy}")
     volumes = [each.name for each in views.volumes if each.labels.get(PROJECT_LABEL) == name and has_own_files(each)]
-    sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views, deployed)
+    sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views)
     images = {}
     for state in containers:
         digests = views.images.names_of(state.image_id).digests
@@ -241,4 +222,4 @@ def _data_of_container(name: str, views: Views) -> list[Data]:
             raise
         hint = f"a folder needs a slash, as in ./{name}, and a project needs --project"
         raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}; {hint}") from error
-    return [*map(Volume, volume_names(container.mounts)), *marked_sources(container, views)]
+    return [*map(Volume, volume_names(container.mounts)), *included_folders(container, views)]

@@ -8,7 +8,6 @@ from engine.aggregates.values.image.platform import Platform
 from engine.projections.base import Projection
 from engine.projections.builds import Builds
 from engine.projections.containers import Containers
-from engine.projections.deployments import Deployments
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.image_uses import ImageUses
@@ -17,6 +16,7 @@ from engine.projections.kept import KeptObjects
 from engine.projections.networks import Networks
 from engine.projections.snapshots import Snapshots
 from engine.projections.steps import Steps
+from engine.projections.upgrades import Upgrades
 from engine.projections.volumes import Volumes
 
 
@@ -31,7 +31,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     events: EventsFeed
     snapshots: Snapshots = msgspec.field(default_factory=Snapshots)
     kept: KeptObjects = msgspec.field(default_factory=KeptObjects)
-    deployments: Deployments = msgspec.field(default_factory=Deployments)
+    upgrades: Upgrades = msgspec.field(default_factory=Upgrades)
     image_uses: ImageUses = msgspec.field(default_factory=ImageUses)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
@@ -55,7 +55,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.networks,
             self.volumes,
             self.snapshots,
-            self.deployments,
+            self.upgrades,
             self.execs,
             self.events,
             self.steps,

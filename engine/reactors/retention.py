@@ -7,7 +7,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.kept import ObjectKind
+from engine.aggregates.kept import ObjectKey, ObjectKind
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import KeptID
 from engine.config.daemon import DaemonConfig
@@ -19,7 +19,6 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
 from engine.planning.actors import program_of
 from engine.planning.claims import Claim
-from engine.planning.rollback.targets import ObjectKey
 from engine.planning.undo import keeping, limits
 
 NAME_LENGTH_MAX = 256

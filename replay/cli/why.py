@@ -27,7 +27,6 @@ from replay.explain.container.facts import why
 from replay.explain.container.group import find_members, label_value, why_group
 from replay.explain.container.requested_ends import requested_ends
 from replay.explain.content import why_content
-from replay.explain.deployment import rollback_facts, why_deployment
 from replay.explain.explanation import FAILURES_MAX, Explanation, Failure, steps
 from replay.explain.failures.host import suspects
 from replay.explain.failures.overview import failures_in
@@ -37,6 +36,7 @@ from replay.explain.snapshot import why_snapshot
 from replay.explain.swarm.nodes import SwarmExplainer
 from replay.explain.swarm.tasks import TaskExplainer
 from replay.explain.undo import undo_facts
+from replay.explain.upgrade import rollback_facts, why_project
 from replay.history.timeline import Filter, timeline
 from replay.log import swarm_objects
 from replay.log.labels import Labels
@@ -138,7 +138,7 @@ def _explain_in_log(invocation: Invocation, reference: str, times: LocalTime) ->
         explainer = TaskExplainer(SwarmExplainer(invocation.reader, invocation.sources, times))
         return explainer.why(swarm_objects.find(invocation.reader, reference))
     try:
-        stream = find_stream(invocation.reader, reference)
+        stream = find_stream(invocation.reader, reference, any_project=True)
     except UnknownNameError:
         if explanation := _explain_group(invocation.reader, reference, times):
             return explanation
@@ -294,8 +294,8 @@ def _explain_image_network_volume(reader: LogReader, stream: str, times: LocalTi
             return why_image(reader, stream, times)
         case "network":
             return why_network(reader, stream, times)
-        case "deployment":
-            return why_deployment(reader, stream, times, reader.path.parent)
+        case "upgrade":
+            return why_project(reader, stream, times, reader.path.parent, log_end=end_of(reader))
         case "snapshot":
             return why_snapshot(reader, stream, times)
         case _:

@@ -7,7 +7,11 @@ still be named with its tag.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.system.names import NameKind
+from engine.aggregates.values.container.compose import project_of
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.image.reference import parse
 from engine.lib.errors import Rejected
@@ -22,8 +26,13 @@ _DIGEST = regexp.compile(r"(?:sha256:)?[0-9a-f]{6,64}")
 SHOWN_MAX = 4
 
 
-def find_stream(log: LogReader, reference: str) -> str | None:
+def find_stream(log: LogReader, reference: str, *, any_project: bool = False) -> str | None:
     """Return the stream of a container, image, network, volume, snapshot or project, or of an object in a swarm's log.
+
+    Args:
+        log: The log.
+        reference: A name or an id.
+        any_project: Also find a Compose project that has had no upgrade, and whose stream is therefore empty.
 
     Returns:
         None if the reference may be a part of an image's id or of a digest, which need the whole log.
@@ -39,7 +48,8 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     container = owner_of(log, NameKind.CONTAINER, name)
     if container:
         return f"container:{container}"
-    is_project = any(log.history(f"deployment:project/{name}"))
+    has_default_network = any_project and bool(owner_of(log, NameKind.NETWORK, f"{name}_default"))
+    is_project = has_default_network or any(log.history(f"upgrade:{name}"))
     image = image_of(log, _full_image_name(name))
     if image and not is_project:
         return f"image:{image}"
@@ -51,8 +61,20 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     if any(log.history(f"volume:{name}")):
         return f"volume:{name}"
     if is_project:
-        return f"deployment:project/{name}"
-    return _by_id(log, reference)
+        return f"upgrade:{name}"
+    try:
+        return _by_id(log, reference)
+    except UnknownNameError:
+        if any_project and any(project_containers(log, name)):
+            return f"upgrade:{name}"
+        raise
+
+
+def project_containers(log: LogReader, project: str) -> Iterator[str]:
+    """Yield the streams of all containers that a Compose project has had. This searches the whole log."""
+    for recorded in log.events(kinds=("container",), mentioning=f"label:{project}"):
+        if isinstance(recorded.event, ContainerCreated) and project_of(recorded.event.config.labels) == project:
+            yield recorded.stream
 
 
 def namesakes(log: LogReader, name: str, stream: str) -> list[str]:

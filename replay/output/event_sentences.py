@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import deployment, kept, plugin, snapshot, volume
+from engine.aggregates import kept, plugin, snapshot, upgrade, volume
 from engine.aggregates.builder.build import BuildEgressCounted
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
@@ -26,6 +26,7 @@ from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
 from engine.lib.gocompat.duration import human_duration
 from engine.lib.gocompat.units import human_size
+from engine.planning.upgrade.messages import described
 from replay.log.reader import name_of
 from replay.output.dependency_sentences import of_dependencies
 from replay.output.people import process_of
@@ -270,46 +271,37 @@ def _own_sentence(event: Event) -> str:
             return f"could not restore its volume or folder: {event.error}"
         case snapshot.SnapshotSwapAbandoned():
             return "no longer keeps containers from starting on its volume or folder"
-        # Deployments
-        case deployment.DeploymentBegan(deployment=new):
-            missing = (f"; {path} was missing or could not have snapshots" for path in event.missing)
-            return f"deployment {new.number} began{''.join(missing)}"
-        case deployment.UpdateBlocked(deployment=new):
-            return f"update {new.number} failed: {new.failure}"
-        case deployment.DeploymentJudged():
-            return f"deployment {event.number} " + (
-                f"failed: {event.failure}" if event.failure else f"is {event.verdict.value}"
-            )
-        case deployment.DeploymentDropped():
-            return f"deployment {event.number} dropped: {event.reason}"
-        case deployment.DeploymentsEnded():
-            return "no deployment is left"
-        case deployment.UpdateRespondedTo(response=response):
-            outcome = f"is not rolled back: {response.refusal}" if response.refusal else "is to be rolled back"
-            return f"deployment {response.number} {outcome}"
-        case deployment.UpgradeNoted():
-            return f"docker upgrade noted its tags ({len(event.tags)}) and images ({len(event.images)})"
-        case deployment.UpgradeEnded(findings=findings) if findings.is_dry_run:
-            services = ", ".join(dict.fromkeys(image.service for image in findings.new_images))
-            found = f"found a new image for {services}" if services else "found no image to deploy"
-            result = f"failed: {event.failure}" if event.failure else found
-            return f"docker upgrade --dry-run {result}"
-        case deployment.UpgradeEnded(findings=findings) if findings.skipped:
-            return f"docker upgrade did nothing, because {findings.skipped}"
-        case deployment.UpgradeEnded():
-            return f"docker upgrade failed: {event.failure}" if event.failure else "docker upgrade succeeded"
-        case deployment.OutcomeTold():
-            return "told the outcome"
-        case deployment.UpdateChecked():
-            return f"the update is skipped: {event.skipped}" if event.skipped else "the update is no longer skipped"
-        case deployment.RollbackRequested():
-            return f"asked to roll back to deployment {event.rollback.to}"
-        case deployment.RolledBack():
-            return "rolled back" + (", with warnings" if event.warnings else "")
-        case deployment.RollbackAborted():
+        # Upgrades
+        case upgrade.UpgradeBegan(upgrade=new):
+            return f"upgrade {new.number} began: {described(new.changes)}"
+        case upgrade.UpgradeSnapshotTaken():
+            return "the services are stopped, and the data is saved"
+        case upgrade.UpgradeApplied():
+            return "the new version is started, and the check begins"
+        case upgrade.UpgradeKept():
+            return "the upgrade has failed, and stays in place" if event.has_failed else "the upgrade is kept"
+        case upgrade.RollbackRequested(rollback=upgrade.Rollback(failure=upgrade.Failure(cause=cause))):
+            return f"the upgrade has failed, and is being rolled back: {cause}"
+        case upgrade.RollbackRequested(rollback=rollback):
+            return "asked to roll back" + (f" to before upgrade {rollback.number}" if rollback.number else "")
+        case upgrade.DataRolledBack():
+            return "the data goes back"
+        case upgrade.RolledBack():
+            return "rolled back"
+        case upgrade.RollbackAborted():
             return f"the rollback is being undone: {event.error}"
-        case deployment.RollbackFailed():
-            return f"ended with an error: {event.error}"
+        case upgrade.RollbackFailed():
+            return "the rollback has failed"
+        case upgrade.OutcomeReported(outcome=outcome):
+            return f"ended with exit code {outcome.exit_code:d}: {''.join(outcome.lines[:1]).removesuffix('.')}"
+        case upgrade.BreakageChanged(breakage=breakage):
+            return f"is broken: {breakage.cause}" if breakage else "is no longer broken"
+        case upgrade.ImagesNoted():
+            return f"docker upgrade noted its tags ({len(event.tags)}) and images ({len(event.images)})"
+        case upgrade.UpgradeDropped():
+            return f"upgrade {event.number} can no longer be taken back: {event.reason}"
+        case upgrade.ProjectForgotten():
+            return "its upgrades are forgotten"
         # The engine and its host
         case daemon.DaemonStarted():
             upgraded = f", upgraded from {event.upgraded_from}" if event.upgraded_from else ""

@@ -134,15 +134,15 @@ class ContainerMonitor:
     def roll_back(
         self, name: str, number: str, revision: str, client: str, *, with_data: bool, dry_run: bool
     ) -> object:
-        """Return to a deployment on behalf of the browser at the address `client`, and return the engine's answer.
+        """Take an upgrade back on behalf of the browser at the address `client`, and return the engine's answer.
 
         The engine refuses if the project has changed since the dry run that returned `revision`, unless that is "".
         """
         self._check_controls()
-        if not number.isdecimal():  # The engine would choose a deployment itself.
-            raise HttpStatusError(404, "no such deployment")
+        if not number.isdecimal():  # The engine would choose an upgrade itself.
+            raise HttpStatusError(404, "no such upgrade")
         query = urlencode({"to": number, "revision": revision, "with-data": int(with_data), "dry-run": int(dry_run)})
-        target = f"/deployments/{quote(name, safe='')}/rollback?{query}"
+        target = f"/upgrades/{quote(name, safe='')}/rollback?{query}"
         return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
 
     def _check_controls(self) -> None:

@@ -20,7 +20,7 @@ SCRIPTS = (
     "page.failures.js",
     "page.chart.js",
     "page.history.js",
-    "page.deployments.js",
+    "page.upgrades.js",
     "page.removed.js",
     "page.disk.js",
 )

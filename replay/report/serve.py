@@ -275,8 +275,8 @@ class _Handler(BaseHTTPRequestHandler):
                 return 200, JSON, msgspec.json.encode(monitor.output(subject))
             case "GET", "undo" if monitor:
                 return 200, JSON, _shown(monitor.listing("/undo"))
-            case "GET", "deployments" if monitor:
-                target = f"/deployments/{quote(subject, safe='')}" if subject else "/deployments"
+            case "GET", "upgrades" if monitor:
+                target = f"/upgrades/{quote(subject, safe='')}" if subject else "/upgrades"
                 return 200, JSON, _shown(monitor.listing(target))
             case "GET", "disk" if monitor:
                 return 200, JSON, _shown(monitor.disk_usage())

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import deployment, kept, plugin, snapshot, volume
+from engine.aggregates import kept, plugin, snapshot, upgrade, volume
 from engine.aggregates.builder import build
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.container import lifecycle as container
@@ -78,12 +78,6 @@ OTHERS = (
         transitions=config.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
-    ),
-    Lifecycle(
-        name="deployment",
-        transitions=deployment.TRANSITIONS,
-        begin=deployment.HistoryStatus.ABSENT,
-        ends=frozenset({deployment.HistoryStatus.ABSENT}),
     ),
     Lifecycle(
         name="exec",
@@ -169,6 +163,12 @@ OTHERS = (
         transitions=plugin.TRANSITIONS,
         begin=plugin.PluginStatus.ABSENT,
         ends=frozenset({plugin.PluginStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="upgrade",
+        transitions=upgrade.TRANSITIONS,
+        begin=upgrade.UpgradeStatus.ABSENT,
+        ends=frozenset({upgrade.UpgradeStatus.ABSENT}),
     ),
     Lifecycle(
         name="volume",

@@ -21,6 +21,7 @@ LEDGERS = {
     "grants",
     "daemon",
     "conditions",
+    "deployment",
     "disk",
     "drift",
     "id_ranges",

@@ -32,7 +32,7 @@ services:
     stop_signal: SIGKILL
     depends_on: {{db: {{condition: service_healthy}}}}
 volumes:
-  data: {{labels: {{ishmael.snapshot: on-replace}}}}
+  data:
 """
 BALANCES = """select count(*), coalesce(sum(delta), 0), (select sum(abalance) from pgbench_accounts),
 (select sum(tbalance) from pgbench_tellers), (select sum(bbalance) from pgbench_branches) from pgbench_history"""
@@ -97,10 +97,12 @@ class Bank:
     def data(self) -> Path:
         return self.engine.data_root / "volumes/bank_data/_data"
 
+    def write(self, migration: str) -> compose.Project:
+        """Write the Compose file, with an application that begins with a shell command."""
+        return self.compose.write(compose=COMPOSE.format(postgres=POSTGRES, migration=migration, rate=self._rate))
+
     def deploy(self, migration: str, *services: str) -> None:
-        """Run `compose up` with an application that begins with a shell command."""
-        self.compose.write(compose=COMPOSE.format(postgres=POSTGRES, migration=migration, rate=self._rate))
-        self.compose("up", "-d", "--wait", *services)
+        self.write(migration)("up", "-d", "--wait", *services)
 
     def query(self, sql: str, container: str = DB) -> str:
         """Wait until the database accepts connections, and return the result."""

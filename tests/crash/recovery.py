@@ -67,8 +67,8 @@ def clone_without_pausing(bank: Bank) -> None:
 
 
 def roll_a_migration_back(bank: Bank) -> None:
-    """Only the application is updated. Rootless, the database is stopped at this point."""
-    bank.deploy("psql -c 'drop table pgbench_accounts'")
+    bank.compose("start")  # Rootless, the project is stopped at this point.
+    bank.write("psql -c 'drop table pgbench_accounts'").upgrade()
     bank.engine.wait_for(lambda: bank.query("select to_regclass('pgbench_accounts')") == "", WAIT_S)
     committed = int(bank.query("select count(*) from pgbench_history"))
     bank.engine.cli("rollback", "--with-data", "bank", timeout_s=WAIT_S)

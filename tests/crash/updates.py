@@ -13,16 +13,16 @@ import shutil
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from engine.aggregates.deployment import (
+from engine.aggregates.upgrade import (
     DataRolledBack,
-    DeploymentBegan,
-    DeploymentJudged,
     RollbackRequested,
-    RolledBack,
-    Verdict,
+    UpgradeApplied,
+    UpgradeBegan,
+    UpgradeSnapshotTaken,
 )
 from tests.crash.bank import POSTGRES, WAIT_S
 from tests.crash.stack import image_archive
@@ -53,7 +53,6 @@ services:
     ports: ["{port}:8000"]
     volumes: ["./order:/www/cgi-bin/order:ro"]
     depends_on: {{db: {{condition: service_healthy}}}}
-    labels: {{ishmael.on-failed-update: rollback-with-data}}
     healthcheck: {{test: "wget -qO- 127.0.0.1:8000/cgi-bin/order", interval: 1s, timeout: 3s, retries: 3}}
 """
 ORDER = r"""#!/bin/sh
@@ -71,9 +70,9 @@ UPDATES: tuple[tuple[str, type | None], ...] = (
     ("good", None),
     ("hang", None),
     ("damage", None),
-    ("damage", DeploymentBegan),
-    ("good", DeploymentBegan),
-    ("crash", DeploymentJudged),
+    ("damage", UpgradeBegan),
+    ("good", UpgradeSnapshotTaken),
+    ("damage", UpgradeApplied),
     ("hang", RollbackRequested),
     ("damage", DataRolledBack),
     ("good", None),
@@ -147,30 +146,25 @@ class Shop:
         position, first = events_of(engine)[-1].position, len(orders)
         self.committed |= {order_id for order_id, served_by, _ in orders[:first] if served_by == self.version}
         self.write(version, behaviour)
-        with self.compose.running("up", "-d") as up:
+        is_kept = behaviour == "good" and not kill_after
+        with ThreadPoolExecutor(1) as pool:
+            upgrade = pool.submit(self.compose.upgrade, exit_code=0 if is_kept else 3)
             if kill_after:
                 self.wait_for(kill_after, position)
                 engine.kill()
                 engine.start()
-            has_failed = up.wait(WAIT_S)
-        if has_failed:
-            assert kill_after is DeploymentBegan
-            self.compose("up", "-d")
-        if behaviour == "good":
-            self.version, since = version, self.wait_for(DeploymentJudged, position, verdict=Verdict.GOOD).time_ns
-        else:
-            since = self.wait_for(RolledBack, position).time_ns
+            report = upgrade.result()
+        self.version, since = version if is_kept else self.version, time.time_ns()
         engine.wait_for(lambda: orders and orders[-1][1] == self.version and orders[-1][2] > since, WAIT_S)
         self.committed |= {order_id for order_id, served_by, _ in orders[first:] if served_by == self.version}
         assert self.committed <= self.orders_in("shop-db-1"), "orders are lost"
-        if behaviour == "good":
-            return "it stays"
-        verdict, request = self.wait_for(DeploymentJudged, position), self.wait_for(RollbackRequested, position)
         later = {order_id for order_id, served_by, _ in orders if served_by == version}
-        saved = f"{request.event.rollback.restore[0].rpartition('@')[0]}@{request.event.rollback.keep_as}"
-        assert later and later <= self.orders_in_snapshot(saved), "later orders are in no snapshot"
-        served_at = next(at for _, served_by, at in orders if served_by == self.version and at > verdict.time_ns)
-        return f"served {(served_at - verdict.time_ns) / 1e9:.1f} s after the verdict; {len(later)} orders in {saved}"
+        if is_kept or not later:
+            return report.splitlines()[-3]
+        rollback = self.wait_for(RollbackRequested, position).event.rollback
+        saved = f"{rollback.restored_volumes[0]}@{rollback.keep_as}"
+        assert later <= self.orders_in_snapshot(saved), "later orders are in no snapshot"
+        return f"rolled back; {len(later)} orders are in {saved}"
 
     def move_to(self, other: Shop) -> int:
         """Move the running project through restic, and return the number of orders that both serve."""
@@ -194,14 +188,14 @@ def main() -> None:
         standing_in(engine.name),
     ):
         shop = Shop(engine, Path(folder, "old"))
+        shop.write(0, "good")
+        shop.compose("up", "-d", "--wait")
         shop.customer.start()
-        for version, (behaviour, kill_after) in enumerate((("good", None), *UPDATES), 1):
+        for version, (behaviour, kill_after) in enumerate(UPDATES, 1):
             killed = f", killed after {kill_after.__name__}" if kill_after else ""
             print(f"{version} ({behaviour}{killed}): {shop.update(version, behaviour, kill_after)}", flush=True)
         shop.customer.done.set()
         shop.customer.join()
-        requests = [each for each in events_of(engine) if isinstance(each.event, RollbackRequested)]
-        assert len(requests) == sum(behaviour != "good" for behaviour, _ in UPDATES)
         assert engine.replay("verify").returncode == 0
         assert "Traceback" not in engine.log.read_text()
         print(f"all {len(shop.committed)} orders of good versions are there")

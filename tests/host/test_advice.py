@@ -35,8 +35,7 @@ def write_project(host: SystemdHost, **db: object) -> None:
 def test_redis_keeps_its_keys_when_it_gets_a_log_as_the_guide_says(host: SystemdHost) -> None:
     paragraph = next(text for text in (DOCS / "guides/snapshots.md").read_text().split("\n\n") if "Redis" in text)
     turn_on, show, *awaited, flag = re.findall(r"`(.+?)`", paragraph)
-    labels = {"ishmael.snapshot": "/data", "ishmael.on-failed-update": "rollback-with-data"}
-    redis = {"expose": ["6379"], "labels": labels, "healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
+    redis = {"expose": ["6379"], "healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
     in_redis = f"{IN_ISHMAEL}; docker compose exec db"
     write_project(host, command="redis-server --dir /data", **redis)
     assert "appendonly" not in host.out(f"{IN_ISHMAEL}; docker compose up --wait")

@@ -231,7 +231,6 @@ def _exits(events: Iterable[Recorded], machine: Machine) -> Iterator[str]:
     truth = {ended.key: ended for ended in machine.ended}
     known_runs: set[Key] = set()
     ends: dict[Key, Any] = {}
-    removed: set[str] = set()
     of_exec: dict[str, Key] = {key[2]: key for key in machine.begun if key[2]}
     for recorded in events:
         event = recorded.event
@@ -239,7 +238,8 @@ def _exits(events: Iterable[Recorded], machine: Machine) -> Iterator[str]:
             case c.ContainerStarted():
                 known_runs.add((recorded.key, event.run, ""))
             case c.ContainerRemoved():
-                removed.add(recorded.key)
+                for _, run, _ in (key for key in known_runs - ends.keys() if key[0] == recorded.key):
+                    yield f"{recorded.key[:12]} was removed while run {run} had no end"
             case c.ContainerExited():
                 key = (recorded.key, event.run, "")
                 if key in ends:
@@ -254,8 +254,6 @@ def _exits(events: Iterable[Recorded], machine: Machine) -> Iterator[str]:
     for key in known_runs - ends.keys():
         if key in truth and key in machine.begun and key not in machine.journal and truth[key].known:
             yield f"the exit of run {key[1]} of {key[0][:12]} is lost"
-        if key[0] in removed:
-            yield f"{key[0][:12]} was removed while run {key[1]} had no end"
 
 
 def _judged(key: Key, code: int, lost: bool, truth: Mapping[Key, Any], machine: Machine) -> Iterator[str]:

@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
 from random import Random
 from typing import Any
 from urllib.parse import quote
 
 import trio
 
+from engine.lib.clock import SECOND_NS
 from tests.simulation.lives import IMAGE, Answer, EngineGoneError, Lives
 from tests.simulation.machine import Behaviour
+from tests.simulation.upgrade.compose import STARTED, Compose, ComposeError, Service, changed
 from tests.support.images import layer_of
 
 NAMES = ("web", "db", "job", "app", "log")
@@ -276,32 +280,26 @@ class Client:
     # -- rollbacks -----------------------------------------------------------------------------------------------------
 
     async def deploy(self) -> None:
-        """Create or replace a service of a project twice, with the requests of Compose."""
-        service = self._random.choice(("api", "store"))
-        name = f"shop-{service}"
-        await self.ask("POST", "/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
-        for version in self._random.sample("123", 2):
-            labels = {"project": "shop", "service": service, "config-hash": version}
-            labels["depends_on"] = "store:service_started" if service == "api" else ""
-            body = {
-                "Image": IMAGE,
-                "Env": [f"VERSION={version}"],
-                "Labels": {f"com.docker.compose.{key}": value for key, value in labels.items()},
-                "HostConfig": {
-                    "Binds": ["data:/data"],
-                    "SecurityOpt": ["userns=auto"] if service == "api" else [],
-                    "RestartPolicy": {"Name": self._random.choice(("no", "always"))},
-                },
-            }
-            await self.ask("POST", f"/containers/create?name=new-{name}", body)
-            await self.ask("DELETE", f"/containers/{name}?force=1")
-            await self.ask("POST", f"/containers/new-{name}/rename?name={name}")
-            await self.ask("POST", f"/containers/{name}/start")
+        """Create or replace a project's services, upgrade them, and go back."""
+        r = self._random
+        compose = Compose(self._lives)
+        store = Service(mounts=("data:/data",), restart=r.choice(("no", "always")))
+        api = replace(store, depends_on={"store": STARTED}, host={"SecurityOpt": ["userns=auto"]})
+        file = {"store": store, "api": api}
+        with suppress(ComposeError):
+            await compose.up(file)
+        behaviour = r.choice((Behaviour(), Behaviour(after_s=1, code=1)))
+        file = changed(file, r.choice(list(file)), behaviour=behaviour)
+        with trio.move_on_after(2 * REQUEST_S_MAX) as limit:
+            result = await compose.upgrade(file, Timeout=10 * SECOND_NS)
+            self.log.append(f"{trio.current_time():.3f} client {self.number}: upgrade: {result.output}")
+        if limit.cancelled_caught or "internal error" in result.output:
+            self.violations.append(f"an upgrade has not ended well: {self.log[-1:]}")
         await self.roll_back()
 
     async def roll_back(self) -> None:
-        name = self._random.choice(("shop", "shop", "shop-api", self.some))
+        name = self._random.choice(("shop", "shop", "shop-api-1", self.some))
         if self._random.random() < 0.1:
-            await self.ask("DELETE", f"/deployments/{name}")
+            await self.ask("DELETE", f"/upgrades/{name}")
         else:
-            await self.ask("POST", f"/deployments/{name}/rollback?with-data={self._random.choice((0, 1))}")
+            await self.ask("POST", f"/upgrades/{name}/rollback?with-data={self._random.choice((0, 1))}")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from replay.explain.container.facts import why
-from replay.explain.deployment import why_deployment
 from replay.explain.failures.host import failures, suspects
+from replay.explain.upgrade import why_project
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
 from tests.simulation.checkers import CODEC
@@ -27,5 +27,5 @@ def listed_failures(world: World) -> list[str]:
 def project_changes(world: World, project: str) -> list[str]:
     """Return the changes that the explanation of a Compose project lists."""
     with LogReader(world.lives.disk / "events.db", CODEC) as log:
-        explanation = why_deployment(log, f"deployment:project/{project}", LocalTime(world.clock.now_ns()))
+        explanation = why_project(log, f"upgrade:{project}", LocalTime(world.clock.now_ns()))
     return [change.text for change in explanation.before]

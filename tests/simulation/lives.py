@@ -12,9 +12,10 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import shutil
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -104,6 +105,9 @@ class _Request:
     body: bytes
     done: trio.Event = field(default_factory=trio.Event)
     answer: Answer | None = None
+    pieces: trio.MemorySendChannel[bytes] | None = None
+    """Gets the body as it is sent."""
+    disconnected: trio.Event = field(default_factory=trio.Event)
 
 
 class Complaints(logging.Handler):
@@ -274,17 +278,42 @@ class Lives:
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
-    async def ask(self, method: str, path: str, body: Any = None) -> Answer:
+    async def ask(self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None) -> Answer:
         """Send one request to the running engine, or to the next one.
 
         Raises:
             EngineGoneError: The engine died before it responded.
         """
+        request = await self._begin(method, path, body, headers or {})
+        await request.done.wait()
+        if request.answer is None:
+            raise EngineGoneError(f"{method} {path}")
+        return request.answer
+
+    @contextlib.asynccontextmanager
+    async def stream(self, method: str, path: str, body: Any) -> AsyncIterator[trio.MemoryReceiveChannel[bytes]]:
+        """Yield the pieces of an answer, which end early if the engine dies. The client disconnects after the block."""
+        sending, receiving = trio.open_memory_channel[bytes](math.inf)
+        request = await self._begin(method, path, body, {}, sending)
+        try:
+            yield receiving
+        finally:
+            request.disconnected.set()
+
+    async def _begin(
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        more_headers: Mapping[str, str],
+        pieces: trio.MemorySendChannel[bytes] | None = None,
+    ) -> _Request:
         while self._requests is None:
             await self.up.wait()
         path, _, query = path.partition("?")
         pid, request_id = client_process.get() or (CLIENT_PID, self._entropy.token(4).hex())
         headers = [(b"host", b"localhost"), (b"x-request-id", request_id.encode())]
+        headers += [(name.lower().encode(), value.encode()) for name, value in more_headers.items()]
         payload = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         if payload:
             headers += [(b"content-type", b"application/json"), (b"content-length", str(len(payload)).encode())]
@@ -299,13 +328,10 @@ class Lives:
             "headers": headers,
             "state": {"peer": Peer(uid=0, gid=0, pid=pid)},
         }
-        request = _Request(scope, payload)
+        request = _Request(scope, payload, pieces=pieces)
         assert self._requests is not None
         self._requests.start_soon(self._handle, request, self._app, name=f"{method} {path}")
-        await request.done.wait()
-        if request.answer is None:
-            raise EngineGoneError(f"{method} {path}")
-        return request.answer
+        return request
 
     def _promise(self) -> None:
         """A client that got a reply may rely on all earlier events."""
@@ -319,7 +345,8 @@ class Lives:
         async def receive() -> Any:
             nonlocal body_sent
             if body_sent:
-                await trio.sleep_forever()
+                await request.disconnected.wait()
+                return {"type": "http.disconnect"}
             body_sent = True
             return {"type": "http.request", "body": request.body, "more_body": False}
 
@@ -329,6 +356,8 @@ class Lives:
             status = message.get("status", status)
             headers.update(message.get("headers", ()))
             pieces.append(message.get("body", b""))
+            if request.pieces is not None and not self._gate.shut:
+                request.pieces.send_nowait(pieces[-1])
 
         try:
             await app(cast(Any, request.scope), receive, send)
@@ -337,3 +366,5 @@ class Lives:
                 request.answer = Answer(status, b"".join(pieces), headers)
         finally:
             request.done.set()
+            if request.pieces is not None:
+                request.pieces.close()

@@ -120,6 +120,8 @@ class Process:
     ending: trio.Event = field(default_factory=trio.Event)
     code: int | None = None
     began: float = field(default_factory=trio.current_time)
+    ports: dict[int, float] = field(default_factory=dict)
+    """The TCP ports on which it listens, each with the seconds that it needs to begin."""
 
 
 @dataclass(frozen=True)
@@ -170,6 +172,11 @@ class Machine:
         self.snapshots: set[str] = set()
         self.folder_identities: dict[str, str] = {}
         """The bind folders that a test has replaced, by path. With "" the folder is gone, until a start creates it."""
+        self.shares: set[str] = set()
+        """The folders that are on NFS."""
+        self.single_files: set[str] = set()
+        """The sources of binds that are no folders."""
+        self.snapshot_room_bytes = 1 << 40
         self.open_files: set[str] = set()
         """The paths that all containers have open for writing."""
         self.unstartable: set[str] = set()

@@ -295,8 +295,8 @@ class Simulation:
             self._outcome.wrong.append(f"{method} {path}: no answer")
             return None
 
-        for name in await must("GET", "/deployments") or ():
-            await must("DELETE", f"/deployments/{name}")
+        for name in await must("GET", "/upgrades") or ():
+            await must("DELETE", f"/upgrades/{name}")
         for row in await must("GET", "/containers/json?all=1") or ():
             await must("DELETE", f"/containers/{row['Id']}?force=1&v=1")
         for row in await must("GET", "/snapshots") or ():

@@ -96,7 +96,7 @@ def unsettled(world: StateAt) -> list[str]:
         for s in world.living("snapshot")
         if s.status is not SnapshotStatus.READY
     ]
-    violations += [f"{s.scope} is being rolled back" for s in world.living("deployment") if s.rollback]
+    violations += [f"the project {s.project} is {s.status.value}" for s in world.living("upgrade") if s.is_locked]
     violations += [f"build {s.build_id[:12]} is running" for s in world.living("build")]
     violations += [
         f"transfer of {s.reference} is open" for s in world.living("transfer") if s.status is TransferStatus.OPEN

@@ -65,7 +65,6 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     """False when the container has no volumes that must be filled from the image."""
     earlier: EarlierRuns | None = None
     """Set if the container is imported from Docker."""
-    by: Requester | None = None
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):
@@ -429,7 +428,6 @@ class DisconnectContainer(ContainerCommand, frozen=True, kw_only=True):
     at: int
     network_id: str
     name: str = ""
-    by: Requester | None = None
 
 
 class ReportDisconnected(ContainerCommand, frozen=True, kw_only=True):

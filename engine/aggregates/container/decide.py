@@ -341,7 +341,7 @@ def _disconnect(state: ContainerState, command: c.DisconnectContainer) -> Events
         return (e.ContainerDisconnectRequested(at=command.at, network_id=command.network_id),)
     network_id = request.network_id or command.network_id
     name = "" if request.network_id else request.name
-    return (e.ContainerDisconnected(network_id=network_id, name=name, by=command.by),)
+    return (e.ContainerDisconnected(network_id=network_id, name=name),)
 
 
 def _is_attachment_to(attachment: NetworkAttachment, network_id: str, name: str) -> bool:

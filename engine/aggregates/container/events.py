@@ -72,7 +72,6 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     """Set if the container is imported, or if `docker undo` restores it and its stream begins anew. `at` is then the
     original time.
     """
-    by: Requester | None = None
 
 
 class ContainerExitRestored(Event, frozen=True, kw_only=True):
@@ -482,7 +481,6 @@ class ContainerDisconnected(Event, frozen=True, kw_only=True):
     network_id: str
     name: str = ""
     """Set for a network that the container knew only by name."""
-    by: Requester | None = None
 
 
 class ContainerPortsMoved(Event, frozen=True, kw_only=True):

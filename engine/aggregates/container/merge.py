@@ -6,6 +6,7 @@ import posixpath
 
 from msgspec.structs import replace
 
+from engine.aggregates.values.container.compose import COMPOSE, DEPENDS_ON_LABEL, ROLE_LABELS
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig
 from engine.aggregates.values.labels import PREFIX
 from engine.aggregates.values.network.ports import check_image_ranges
@@ -13,8 +14,7 @@ from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.lib.errors import Reason, Rejected
 
-_COMPOSE_LABELS = tuple(f"com.docker.compose.{name}" for name in ("config-hash", "depends_on", "oneoff"))
-_NOT_INHERITED = frozenset((TASK_LABEL, *ORCHESTRATOR_LABELS, *_COMPOSE_LABELS))
+_NOT_INHERITED = frozenset((TASK_LABEL, *ORCHESTRATOR_LABELS, *ROLE_LABELS, DEPENDS_ON_LABEL))
 """Labels that a container does not inherit from its image, like those that begin with `ishmael.`.
 
 The engine acts on them, so only the creator of a container may set them.
@@ -27,10 +27,13 @@ def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     Both configurations must have `env` set. Raises Rejected(INVALID) if there is no command.
     """
     check_image_ranges(image.exposed_ports or ())
+    # Compose labels the images that it builds with a project and a service, which count only beside a role.
+    has_role = any(name in (user.labels or {}) for name in ROLE_LABELS)
+    own_prefixes = (PREFIX, COMPOSE) if has_role else (PREFIX,)
     image_labels = {
         name: value
         for name, value in (image.labels or {}).items()
-        if name not in _NOT_INHERITED and not name.startswith(PREFIX)
+        if name not in _NOT_INHERITED and not name.startswith(own_prefixes)
     }
     # An image that chose the stop timeout could outlast every stop, also that of its time limit.
     merged = inherit(user, replace(image, labels=image_labels, stop_timeout=None))

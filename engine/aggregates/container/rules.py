@@ -21,7 +21,7 @@ from engine.aggregates.values.container.security import parse_time_limit
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
-from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL, ON_FAILED_UPDATE_LABEL, OnFailedUpdate
+from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL
 from engine.aggregates.values.network.subnet import parse_address, parse_mac_address
 from engine.aggregates.values.volume import drivers as volume_drivers
 from engine.aggregates.values.volume.drivers import VolumeDriver
@@ -49,7 +49,6 @@ ANY_GATEWAY = ("192.0.2.1",)
 SHIM_HINT = ": this engine does not run containerd shims; register the OCI runtime with `--add-runtime NAME=PATH`"
 _LABEL_CHOICES = {
     ON_UNHEALTHY_LABEL: ("restart",),
-    ON_FAILED_UPDATE_LABEL: (OnFailedUpdate.ROLLBACK.value, OnFailedUpdate.ROLLBACK_WITH_DATA.value),
     ON_EXEC_DISCONNECT_LABEL: ("kill",),
 }
 """The values that these labels can have, besides `none`."""

@@ -21,7 +21,6 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, VolumeName, short
-from engine.aggregates.values.labels import OnFailedUpdate, on_failed_update
 from engine.aggregates.values.network.egress import Attempt, merged, with_egress
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.protection import is_protected
@@ -415,7 +414,6 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
 
 
 def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState:
-    state = replace(state, track_record=TrackRecord(created_by=event.by))
     return replace(
         state if event.earlier is None else _with_earlier_runs(state, event.earlier),
         name=event.name,
@@ -487,7 +485,7 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
         state,
         stop=intent,
         resumes=event.resumes,
-        track_record=record if state.alive else record.relieved(event.at),
+        track_record=record if state.alive else record.reset(event.at),
         manually_stopped=state.manually_stopped if event.shutdown or event.timed_out else not event.restart,
         has_timed_out=state.has_timed_out or event.timed_out,
         unhealthy_restarts=event.unhealthy_restart or state.unhealthy_restarts,
@@ -502,7 +500,7 @@ def _kill_requested(state: ContainerState, event: e.ContainerKillRequested) -> C
     record = replace(state.track_record, stopped_by=event.by or state.track_record.stopped_by)
     return replace(
         state,
-        track_record=record.relieved(event.at) if ends_restarts else record,
+        track_record=record.reset(event.at) if ends_restarts else record,
         resumes=state.resumes and not event.by_user,
         kill_signal=event.signal if event.ends else state.kill_signal,
         manually_stopped=state.manually_stopped or event.by_user or (event.ends and not is_stopped_by_engine),
@@ -555,11 +553,11 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         egress=(),
         client_start_at=state.client_start_at if by_policy else event.at,
         is_egress_revised=False,
-        track_record=replace(state.track_record, stopped_by=None, disconnected_by=None),
+        track_record=replace(state.track_record, stopped_by=None),
     )
     if by_policy:
         return state
-    record = replace(state.track_record.relieved(event.at), completed_at=0)
+    record = state.track_record.reset(event.at)
     return replace(
         state, track_record=record, restart_count=0, restart_delay_ms=0, unhealthy_restarts=0, by_policy=event.at_boot
     )
@@ -617,19 +615,16 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
 
 
 def _record_after_exit(state: ContainerState, event: e.ContainerExited, *, was_interrupted: bool) -> TrackRecord:
-    record = replace(state.track_record, first_finished_at=state.track_record.first_finished_at or event.at)
+    record = state.track_record if event.lost else replace(state.track_record, last_exit_at=event.at)
     if state.has_timed_out:
         return record.troubled("has reached its time limit", event.at)
     if event.lost or state.shut_down:
-        return replace(record.relieved(event.at), first_started_at=0)
+        return replace(record.reset(event.at), first_started_at=0)
     if state.stop is not None and state.stop.unhealthy and not state.manually_stopped:
         return record
-    if was_interrupted:
-        return record.relieved(event.at)
-    is_labelled = on_failed_update(state.config.labels or {}) is not OnFailedUpdate.NONE
-    if event.exit_code or (is_labelled and state.host.restart_policy.name in ("always", "unless-stopped")):
+    if event.exit_code and not was_interrupted:
         return record.troubled(f"has exited with code {event.exit_code}", event.at)
-    return replace(record.relieved(event.at), completed_at=event.at)
+    return record.reset(event.at)
 
 
 def _updated(state: ContainerState, event: e.ContainerUpdated) -> ContainerState:
@@ -669,7 +664,6 @@ def _disconnected(state: ContainerState, event: e.ContainerDisconnected) -> Cont
         last_addresses=tuple(pair for pair in state.last_addresses if pair[0] != event.network_id),
         ports=() if state.port_endpoint in endpoint_ids else state.ports,
         disconnecting=tuple(network_id for network_id in state.disconnecting if network_id != event.network_id),
-        track_record=state.track_record if state.alive else replace(state.track_record, disconnected_by=event.by),
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import posixpath
 from collections.abc import Iterator, Mapping
 
@@ -15,53 +14,37 @@ PREFIX = "ishmael."
 SOURCE_LABEL = "org.opencontainers.image.source"
 VERSION_LABEL = "org.opencontainers.image.version"
 SNAPSHOT_LABEL = "ishmael.snapshot"
+"""On a service: the paths that its snapshots include at any size, and with a minus those that they leave out."""
 ON_REPLACE = "on-replace"
-"""On a volume: take a snapshot before each update."""
-ALL = "all"
-"""On a container: take that snapshot of all its volumes."""
-SKIP = "skip"
-"""On a container: start without that snapshot."""
+"""The value that `ishmael.snapshot` had on a volume up to version 0.6. It is accepted and ignored."""
+_IGNORED_ENTRIES = ("", "all", "skip")
+"""`all` and `skip` had a meaning up to version 0.6."""
 ON_FAILED_UPDATE_LABEL = "ishmael.on-failed-update"
+"""Had an effect up to version 0.6."""
 ON_EXEC_DISCONNECT_LABEL = "ishmael.on-exec-disconnect"
 """On a container: with `kill`, an exec is killed when its client disconnects."""
 _OF_CONTAINERS = (
     HOLD_LABEL,
     KEEP_LABEL,
     ON_EXEC_DISCONNECT_LABEL,
-    ON_FAILED_UPDATE_LABEL,
     ON_UNHEALTHY_LABEL,
     SNAPSHOT_LABEL,
 )
 _OF_VOLUMES = (KEEP_LABEL, SNAPSHOT_LABEL)
 
 
-class OnFailedUpdate(enum.Enum):
-    """The values of the label `ishmael.on-failed-update`. If a project has several, the last of these counts."""
-
-    NONE = "none"
-    ROLLBACK = "rollback"
-    ROLLBACK_WITH_DATA = "rollback-with-data"
-
-
-def on_failed_update(labels: Mapping[str, str]) -> OnFailedUpdate:
-    """Return the value of a container's label `ishmael.on-failed-update`.
-
-    A container from before the label was validated may have an unknown value, which counts as NONE.
-    """
-    return next(
-        (each for each in OnFailedUpdate if each.value == labels.get(ON_FAILED_UPDATE_LABEL)), OnFailedUpdate.NONE
-    )
-
-
 def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...] = ()) -> Iterator[str]:
     """Yield a warning for each label of a container that looks like an instruction to the engine, but is unknown."""
     known = (*_OF_CONTAINERS, *also_known)
     for name in _unknown(labels, known):
-        yield f"The label {name} has no effect. The engine's labels for containers are {', '.join(known)}."
+        if name == ON_FAILED_UPDATE_LABEL:
+            yield f"The label {name} no longer has an effect. Only `docker upgrade` takes a failed update back."
+        else:
+            yield f"The label {name} has no effect. The engine's labels for containers are {', '.join(known)}."
 
 
-def marked_paths(labels: Mapping[str, str]) -> list[str]:
-    """Return what a container's label `ishmael.snapshot` marks: paths in the container, or `ALL`."""
+def included_paths(labels: Mapping[str, str]) -> list[str]:
+    """Return the paths in a container that its label `ishmael.snapshot` includes."""
     return [entry for entry in _snapshot_entries(labels) if not entry.startswith("-")]
 
 
@@ -72,13 +55,13 @@ def excluded_paths(labels: Mapping[str, str]) -> list[str]:
 
 def _snapshot_entries(labels: Mapping[str, str]) -> list[str]:
     entries = (entry.strip() for entry in labels.get(SNAPSHOT_LABEL, "").split(","))
-    return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry not in ("", SKIP)))
+    return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry not in _IGNORED_ENTRIES))
 
 
 def check_volume_labels(labels: Mapping[str, str]) -> None:
     """Raise Rejected(INVALID) for a mistyped name, because the API has no warnings for a new volume."""
     for name in _unknown(labels, _OF_VOLUMES):
-        raise Rejected(Reason.INVALID, f"unknown label {name} for a volume: use {' or '.join(_OF_VOLUMES)}")
+        raise Rejected(Reason.INVALID, f"unknown label {name} for a volume: use {KEEP_LABEL}")
 
 
 def _unknown(labels: Mapping[str, str], known: tuple[str, ...]) -> list[str]:

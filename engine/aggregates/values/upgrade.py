@@ -1,91 +1,160 @@
-"""What a run of `docker upgrade` has found, and what a person is told about it. See docs/guides/updates.md."""
+"""The values that the log records about upgrades of a Compose project (docs/reference/upgrades.md)."""
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 
 import msgspec
 
-
-class Hindrance(enum.Enum):
-    """Why `docker upgrade` does not update a service."""
-
-    PULL_FAILED = "pull failed"
-    ROLLED_BACK = "rolled back"
-    OTHER_SOURCE = "other source"
-    YOUNG = "young"
+from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
+from engine.aggregates.values.network.endpoints import NetworkAttachment
 
 
-class LeftOut(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A service because of which `docker upgrade` leaves out a part of its project.
+class ExitCode(enum.IntEnum):
+    """How a run of `docker upgrade` has ended. If several codes apply, the highest counts."""
+
+    SUCCESS = 0
+    INCOMPLETE = 1
+    ROLLED_BACK = 3
+    BROKEN = 4
+
+
+class Baseline(enum.Enum):
+    """What a container did before an upgrade. The upgrade is kept only if its service does at least as well.
+
+    SUCCEEDED and FAILED mean that it had ended by itself, and CRASHING that its restart policy kept starting it.
+    """
+
+    WORKING = "working"
+    UNHEALTHY = "unhealthy"
+    SUCCEEDED = "succeeded"
+    CRASHING = "crashing"
+    FAILED = "failed"
+    STOPPED = "stopped"
+
+
+class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A container of a project at one moment. After its removal, undo keeps its configuration and its files.
 
     Attributes:
-        service: Its name in the Compose file.
-        part: The services that are left out with it, including itself.
-        detail: A clause that names the image, or the path and both sources; "" if the reason says all.
-        until: For `YOUNG`, when the image will be old enough, in ns.
-        since: For `YOUNG`, when the part began to wait for this or an earlier image, in ns.
-        is_overdue: For `YOUNG`, the part has waited for three times the minimum age.
+        role: Its place in the project, such as `shop/web/1`. For a hook's container, its name.
+        config_hash: Compose's hash of its settings.
+        images: The image that it runs, and those that it mounts.
+        networks: The networks on which it ran. To change one, Compose disconnects the old containers.
+        volumes: The creation time of each volume, in ns, which distinguishes it from a later volume with the same name.
+        ports: The exposed or published TCP ports on which its processes listened.
+        published_ports: The ports among these that were published.
+    """
+
+    container_id: ContainerID
+    name: str
+    role: str
+    config_hash: str = ""
+    images: tuple[ImageID, ...] = ()
+    networks: tuple[NetworkAttachment, ...] = ()
+    volumes: Mapping[VolumeName, int] = {}
+    baseline: Baseline = Baseline.STOPPED
+    ports: tuple[int, ...] = ()
+    published_ports: tuple[int, ...] = ()
+
+    @property
+    def service(self) -> str:
+        """The name of its service in the Compose file; "" for a hook's container."""
+        return self.role.partition("/")[2].rpartition("/")[0]
+
+    @property
+    def was_up(self) -> bool:
+        """Whether it was running, or was being restarted by its policy."""
+        return self.baseline in (Baseline.WORKING, Baseline.UNHEALTHY, Baseline.CRASHING)
+
+
+class Version(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The settings and the images that an upgrade gives to a service.
+
+    Attributes:
+        service: The service's name in the Compose file.
+        settings: A digest of its settings, its number of replicas and the settings of its networks.
+        images: The ids of its image, and of the images of its mounts and hooks, by their names in the Compose file.
+        digests: The same ids by their digests in registries, which identify the images also after their removal.
     """
 
     service: str
-    reason: Hindrance
-    part: tuple[str, ...] = ()
-    detail: str = ""
-    until: int = 0
-    since: int = 0
-    is_overdue: bool = False
+    settings: str
+    images: Mapping[str, str]
+    digests: Mapping[str, ImageID] = {}
 
-
-class NewImage(msgspec.Struct, frozen=True, kw_only=True):
-    """An image of a service, by its name in the Compose file, for which the registry has another digest."""
-
-    service: str
-    image: str
-    digest: str
+    def is_same(self, other: Version) -> bool:
+        return (self.service, self.settings, self.images) == (other.service, other.settings, other.images)
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
-    """The digest that a registry has given for a tag at every check since a time, which is in ns."""
+    """The digest that a registry has given for a tag at the last check.
+
+    Attributes:
+        since: When the tag was first seen with this digest, in ns.
+        waiting_since: Since when the tag has only had digests that the project has not run, in ns.
+    """
 
     digest: str
     since: int
+    waiting_since: int
 
 
-class Findings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a run of `docker upgrade` has found.
-
-    Attributes:
-        skipped: Why it has left the whole project alone, such as "shop is down"; or "".
-        stopped: The name of the container whose stop by a person is that reason, or "".
-        left_out: The reasons for which it has left out parts.
-        is_dry_run: It has only asked the registries. The other fields say what a real run would do.
-        new_images: For a dry run, the images that services do not run yet, except those that were rolled back.
-    """
-
-    skipped: str = ""
-    stopped: str = ""
-    left_out: tuple[LeftOut, ...] = ()
-    is_dry_run: bool = False
-    new_images: tuple[NewImage, ...] = ()
-
-
-class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A text for a person, and what has been told so far.
+class Omission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An update that a run of `docker upgrade` leaves out, or a reason for which it refuses to update anything.
 
     Attributes:
-        is_news: A webhook sends it. Otherwise it only replaces a text about a problem that has ended.
-        is_urgent: It says that something is to be done.
-        container_id: The container that has failed, or "".
-        outcome: Identifies the last outcome of an update, such as "4 good".
-        reasons: Identify why the last `docker upgrade` has failed.
-        sightings: Identify the new images that the last dry run has found, and its failure.
+        key: Identifies the reason from one run to the next, such as `held web`, so that it is sent only once.
+        text: What is not updated, and why. It is a sentence without its full stop.
+        advice: What the user can do, as full sentences; "" if it is enough to wait.
+        is_warning: It raises the condition `upgrade`.
     """
 
+    key: str
+    text: str
+    advice: str = ""
+    exit_code: ExitCode = ExitCode.SUCCESS
+    is_warning: bool = True
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a run of `docker upgrade` or a rollback has ended, in words for a person.
+
+    Attributes:
+        lines: The message. The first line has the result, and fits a phone's notification.
+        details: Further sentences, which only the terminal and `docker why` show.
+        warning: The cause of the warning `upgrade`, without its full stop; "" for none.
+        reasons: The keys of what was left out or refused. A later run with no other reasons sends no message.
+        is_news: Webhooks send the message.
+        is_urgent: The message says that something must be done.
+        container_id: The container that has failed first, or "".
+    """
+
+    exit_code: ExitCode = ExitCode.SUCCESS
     lines: tuple[str, ...] = ()
+    details: tuple[str, ...] = ()
+    warning: str = ""
+    reasons: tuple[str, ...] = ()
     is_news: bool = False
     is_urgent: bool = False
+    is_dry_run: bool = False
     container_id: str = ""
-    outcome: str = ""
-    reasons: tuple[str, ...] = ()
-    sightings: tuple[str, ...] = ()
+
+
+class Breakage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A failure that an upgrade or a rollback has left behind. It is the error `upgrade` for as long as it lasts.
+
+    Attributes:
+        cause: What does not work, as a sentence without its full stop.
+        remedy: What to do, as full sentences.
+        container_ids: The failed containers. The error ends when a client has removed or replaced them all.
+        members: The checked containers from before the failure. The error also ends when their services work again.
+        number: The first upgrade that has failed and was not rolled back; 0 if the old version has failed.
+    """
+
+    cause: str
+    remedy: str
+    container_ids: tuple[ContainerID, ...]
+    members: tuple[Member, ...]
+    number: int = 0

@@ -95,6 +95,8 @@ class EngineApp(QuartTrio):
     """The oldest supported API version."""
     middleware: tuple[Middleware, ...] = ()
     """The outermost comes first."""
+    innermost: tuple[Middleware, ...] = ()
+    """They see only the requests that a restricted socket and the authorization have allowed."""
     container_lookup: ContainerLookup | None = None
     any_host_name = False
     """See browsers.py."""
@@ -117,7 +119,7 @@ class EngineApp(QuartTrio):
         if restriction is None and (excess := state.get("excess")):  # A restriction paces the client before it refuses.
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
         route = cast(Route, partial(super().full_dispatch_request, request_context))
-        middlewares = self.middleware
+        middlewares = (*self.middleware, *self.innermost)
         if restriction is not None:
             middlewares = (restriction.admit, *middlewares, restriction.redact)
         for middleware in reversed(middlewares):

@@ -11,6 +11,7 @@ from quart import Blueprint, Response
 
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.snapshot import SnapshotState
+from engine.aggregates.upgrade import check_unlocked
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
@@ -20,18 +21,16 @@ from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected, most_relevant_error
 from engine.lib.printable import printable
-from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.volume.project_archives import TEMPORARY_NS, ProjectArchives
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.snapshot import chosen_sources, normalized, project_data
+from engine.planning.upgrade.targets import snapshots_of
 from engine.reactors.retention import RetentionPolicy
 
 PROGRESS_INTERVAL_S = 0.5
 
 
-def blueprint(
-    store: StateStore, operations: SnapshotOperations, retention: RetentionPolicy, deployments: DeploymentHistory
-) -> Blueprint:
+def blueprint(store: StateStore, operations: SnapshotOperations, retention: RetentionPolicy) -> Blueprint:
     routes = Blueprint("snapshots", __name__)
     snapshots = store.views.snapshots
 
@@ -49,8 +48,7 @@ def blueprint(
         elif query.all("of"):
             raise Rejected(Reason.INVALID, "specify either a project, or volumes, folders and containers")
         else:
-            deployed = await deployments.checked_data(query.text("project"))
-            project, volumes, warnings = project_data(query.text("project"), store.views, deployed)
+            project, volumes, warnings = project_data(query.text("project"), store.views)
             terms = terms._replace(project=project)
 
         async def work(progress: Progress) -> object:
@@ -96,6 +94,9 @@ def blueprint(
     async def remove(reference: str) -> Response:
         reference = _full(reference)
         chosen = snapshots.matching(reference)
+        for state in store.views.upgrades.locked.values():
+            if not set(snapshots_of(state)).isdisjoint(snapshot.reference for snapshot in chosen):
+                check_unlocked(state)
         await operations.require_disks()
         await operations.remove(chosen, cause_of(request))
         await retention.note_removal(ObjectKind.SNAPSHOT, reference, cause_of(request))

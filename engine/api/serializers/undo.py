@@ -8,9 +8,9 @@ from engine.aggregates.kept import KeptState
 from engine.api.serializers.times import rfc3339_nano
 from engine.operations.undo.requests import Outcome
 from engine.planning.actors import program_of, user_of
-from engine.planning.rollback.targets import projects_needing
 from engine.planning.undo.limits import Sizes, sizes_of
 from engine.planning.undo.removals import Removal
+from engine.planning.upgrade.targets import projects_needing
 from engine.projections.views import Views
 
 

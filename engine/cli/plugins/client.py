@@ -10,7 +10,7 @@ import http.client
 import json
 import socket
 import subprocess
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from typing import Any
@@ -41,7 +41,7 @@ class Client:
     """
 
     def __init__(self, cli: str, global_options: Sequence[str] = ()) -> None:
-        self._global_options = global_options
+        self.global_options = global_options
         self.docker = (cli, *global_options)
         """The beginning of a command line for the same engine."""
         self._dialer = (*self.docker, "system", "dial-stdio")
@@ -53,7 +53,7 @@ class Client:
 
     def post_json(self, path: str, document: object, query: Query | None = None, registries: Sequence[str] = ()) -> Any:
         """Like `json`, for a request whose body is a JSON document. It has the credentials for the `registries`."""
-        headers = {"Content-Type": "application/json", **registry_headers(registries, self._global_options)}
+        headers = {"Content-Type": "application/json", **registry_headers(registries, self.global_options)}
         with self.request("POST", path, query, [json.dumps(document).encode()], headers) as response:
             return json.loads(response.read() or "null")
 
@@ -62,13 +62,16 @@ class Client:
         dry_run = self.json("POST", path, {**query, "dry-run": True})
         if query.get("dry-run"):
             return dry_run
-        headers = registry_headers(dry_run.get("Registries", ()), self._global_options)
+        headers = registry_headers(dry_run.get("Registries", ()), self.global_options)
         with self.request("POST", path, query, headers=headers) as response:
             return json.loads(response.read())
 
-    def messages(self, method: str, path: str, query: Query | None = None) -> Iterator[dict[str, Any]]:
-        """Yield the messages of a progress stream. One with an error raises it."""
-        with self.request(method, path, query) as response:
+    def messages(
+        self, method: str, path: str, query: Query | None = None, document: object = None
+    ) -> Generator[dict[str, Any], None, None]:
+        """Yield the messages of a progress stream. One with an error raises it. `document` is the request's body."""
+        body = None if document is None else [json.dumps(document).encode()]
+        with self.request(method, path, query, body, {"Content-Type": "application/json"} if body else {}) as response:
             # Unlike `readline`, `read1` raises an error if the stream is cut off.
             pending = b""
             while chunk := response.read1():

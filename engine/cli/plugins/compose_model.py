@@ -8,6 +8,8 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
+_PLACE_OPTIONS = ("type", "o", "device")
+"""The options that say where a local volume has its files."""
 
 
 def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, object]:
@@ -17,28 +19,51 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, o
 
     def gets_settings_at_up(service: Mapping[str, Any]) -> bool:
         """Compose's command `config` does not hash those."""
-        return bool(service.get("use_api_socket") or providers.intersection(service.get("depends_on", ())))
+        return bool(
+            service.get("use_api_socket")
+            or service.get("volumes_from")
+            or providers.intersection(service.get("depends_on", ()))
+        )
 
     return {
         name: {
             "Hash": "" if gets_settings_at_up(service) else hashes.get(name, ""),
-            "Image": service.get("image", ""),
+            "Image": _image(model, name),
+            "Replicas": 0 if name in providers else _replicas(service),
             "MountedImages": _mounted_images(service),
+            "HookImages": [hook.get("image") or _image(model, name) for hook in service.get("pre_start", ())],
             "Mounts": _mounts(service, model.get("volumes", {})),
-            "DependsOn": list(service.get("depends_on", ())),
+            "Networks": list(service.get("networks") or ()),
+            "DependsOn": {other: need.get("condition", "") for other, need in service.get("depends_on", {}).items()},
+            "SharesWith": [
+                *_namespace_owners(service).values(),
+                *(each.partition(":")[0] for each in service.get("volumes_from", ())),
+            ],
             "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
             **_pulls(service, built),
-            "HasContainers": name not in providers and _replicas(service) != 0,
         }
         for name, service in model["services"].items()
     }
 
 
+def namespace_overrides(model: Mapping[str, Any], container_ids: Mapping[str, str]) -> dict[str, object]:
+    """Return the settings by which services share namespaces, as `up` hashes them: with the owner's container.
+
+    `container_ids` has the first container of each service. Source: `resolveSharedNamespaces` in Compose's
+    pkg/compose/convergence.go.
+    """
+    overrides: dict[str, object] = {}
+    for name, service in model["services"].items():
+        owners = _namespace_owners(service).items()
+        if settings := {key: f"container:{container_ids[owner]}" for key, owner in owners if owner in container_ids}:
+            overrides[name] = settings
+    return overrides
+
+
 def services_to_pull(model: Mapping[str, Any]) -> list[str]:
-    """Return all services but those that run an image which another one builds. `--ignore-buildable` misses them."""
+    """Return the services that have an image to pull. `--ignore-buildable` misses those that another one builds."""
     built = _built_images(model)
-    services = model["services"].items()
-    return [name for name, service in services if "build" in service or _short(service.get("image", "")) not in built]
+    return [name for name, service in model["services"].items() if any(_pulls(service, built).values())]
 
 
 def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
@@ -55,8 +80,16 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _built_images(model: Mapping[str, Any]) -> set[str]:
-    builders = ((name, service) for name, service in model["services"].items() if "build" in service)
-    return {_short(service.get("image", f"{model['name']}-{name}")) for name, service in builders}
+    return {_short(_image(model, name)) for name, service in model["services"].items() if "build" in service}
+
+
+def _image(model: Mapping[str, Any], name: str) -> str:
+    return str(model["services"][name].get("image", f"{model['name']}-{name}"))
+
+
+def _namespace_owners(service: Mapping[str, Any]) -> dict[str, str]:
+    modes = ((key, service.get(key, "")) for key in ("network_mode", "ipc", "pid"))
+    return {key: mode.removeprefix("service:") for key, mode in modes if mode.startswith("service:")}
 
 
 def _short(image: str) -> str:
@@ -81,19 +114,24 @@ def _mounted_images(service: Mapping[str, Any]) -> list[str]:
     return [mount["source"] for mount in service.get("volumes", ()) if mount.get("type") == "image"]
 
 
-def _mounts(service: Mapping[str, Any], volumes: Mapping[str, Any]) -> dict[str, str]:
-    """Return the sources of the binds and named volumes. An anonymous volume is taken over from the old container."""
-    sources = {}
-    for mount in service.get("volumes", ()):
-        if mount.get("type") == "bind":
-            sources[mount["target"]] = mount["source"]
-        elif mount.get("type") == "volume" and mount.get("source") in volumes:
-            sources[mount["target"]] = volumes[mount["source"]]["name"]
-    return {_unescaped(path): _unescaped(source) for path, source in sources.items()}
+def _mounts(service: Mapping[str, Any], volumes: Mapping[str, Any]) -> dict[str, object]:
+    """Return the binds and the volumes by their paths (`WantedMount`). An anonymous volume has no source."""
+    mounts: dict[str, object] = {}
+    for mount in (mount for mount in service.get("volumes", ()) if mount.get("type") in ("bind", "volume")):
+        volume = volumes.get(mount.get("source"), {}) if mount["type"] == "volume" else {}
+        mounts[_unescaped(mount["target"])] = {
+            "Source": _unescaped(volume.get("name", mount.get("source", ""))),
+            "IsWritable": not mount.get("read_only"),
+            "Driver": volume.get("driver", ""),
+            "Options": {
+                key: _unescaped(value) for key, value in volume.get("driver_opts", {}).items() if key in _PLACE_OPTIONS
+            },
+        }
+    return mounts
 
 
 def _replicas(service: Mapping[str, Any]) -> object:
-    return service.get("scale", service.get("deploy", {}).get("replicas"))
+    return service.get("scale", service.get("deploy", {}).get("replicas", 1))
 
 
 def _unescaped(text: str) -> str:

@@ -28,19 +28,24 @@ def registry_headers(registries: Sequence[str], global_options: Sequence[str]) -
     found = {}
     for registry in registries:
         try:
-            if entry := _lookup(HUB if registry == "docker.io" else registry, _read_config(global_options)):
+            if entry := _lookup(HUB if registry == "docker.io" else registry, read_config(global_options)):
                 found[registry] = entry
         except (OSError, ValueError, LookupError, AttributeError, TypeError) as error:
             print(printable(f"WARNING: cannot read the credentials for {registry}: {error}"), file=sys.stderr)
     return {"X-Registry-Config": base64.urlsafe_b64encode(json.dumps(found).encode()).decode()} if found else {}
 
 
-def _read_config(global_options: Sequence[str]) -> Any:
+def config_folder(global_options: Sequence[str]) -> Path:
+    """Return the folder of the CLI's configuration."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config", default=os.environ.get("DOCKER_CONFIG"))
-    folder = parser.parse_known_args(global_options)[0].config or os.path.expanduser("~/.docker")
+    return Path(parser.parse_known_args(global_options)[0].config or os.path.expanduser("~/.docker"))
+
+
+def read_config(global_options: Sequence[str]) -> Any:
+    """Return the CLI's config.json. Raises OSError and ValueError."""
     try:
-        return json.loads(Path(folder, "config.json").read_bytes().strip() or "{}")
+        return json.loads((config_folder(global_options) / "config.json").read_bytes().strip() or "{}")
     except FileNotFoundError:
         return {}
 

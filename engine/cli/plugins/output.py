@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -28,6 +30,18 @@ def print_warnings(warnings: Iterable[str]) -> None:
     sys.stdout.flush()
     for warning in warnings:
         print(f"WARNING: {printable(warning)}", file=sys.stderr)
+
+
+def say(text: str) -> None:
+    """Print a line at once. The command goes on if its terminal was closed."""
+    with suppress(OSError):
+        os.write(sys.stdout.fileno(), f"{printable(text)}\n".encode())
+
+
+def print_outcome(outcome: Mapping[str, Any]) -> None:
+    """Print how an upgrade or a rollback has ended."""
+    for line in (*outcome["Details"], *outcome["Lines"]):
+        say(line)
 
 
 def ago(timestamp: str) -> str:

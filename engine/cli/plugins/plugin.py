@@ -58,7 +58,8 @@ class Command(NamedTuple):
     """A plugin, or one of its subcommands.
 
     Attributes:
-        run: Executes it, and raises CommandError for a failure. None if it has subcommands.
+        run: Executes it. It raises CommandError for a failure, or SystemExit for another exit code.
+            None if it has subcommands.
         examples: One command line per line, without `docker`.
     """
 

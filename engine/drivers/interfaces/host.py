@@ -71,10 +71,6 @@ class Host(Protocol):
         """Return how many more files and connections the engine may open. Works without a free descriptor."""
         ...
 
-    def has_process(self, pid: int) -> bool:
-        """Return whether a process with this id exists."""
-        ...
-
     def has_room(self, path: str) -> bool:
         """Return whether the local file system of a path has space and inodes for a few small files."""
         ...
@@ -159,6 +155,17 @@ class ProcessTable(Protocol):
         """Return who listens on a tcp, udp or sctp port; None if no socket is found.
 
         Only sockets that are in the way of one of the IP addresses count. `0.0.0.0` and `::` stand for all of a family.
+        """
+        ...
+
+    async def listening_ports(self, pids: Sequence[int]) -> frozenset[int]:
+        """Return the TCP ports on which the processes of one container listen. Raises DriverError."""
+        ...
+
+    async def signal_behind_shell(self, first_pid: int, pids: Sequence[int], signal: int) -> None:
+        """If a container's first process is a shell without a handler for a signal, send it to the shell's programs.
+
+        The kernel drops such a signal for the first process. Errors are ignored, because processes can end at any time.
         """
         ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
@@ -35,6 +36,22 @@ class TreeCopy(NamedTuple):
     has_any_size: bool = False
 
 
+class PathKind(enum.Enum):
+    """What the source of a bind is. A FILE may be a socket or a device, and SYSTEM includes the engine's folders."""
+
+    FOLDER = enum.auto()
+    FILE = enum.auto()
+    SYSTEM = enum.auto()
+    MISSING = enum.auto()
+
+
+class CopySize(NamedTuple):
+    """The bytes of a tree's files, and the bytes that a full copy of them takes, which is 0 with reflinks."""
+
+    file_bytes: int
+    copy_bytes: int
+
+
 @dataclasses.dataclass
 class Progress:
     """How far a copy has come. The driver updates it."""
@@ -60,8 +77,16 @@ class SnapshotReader(Protocol):
         """Return the folder at a normalized path. The error is NOT_FOUND, or INVALID if it cannot have snapshots."""
         ...
 
-    async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
-        """Return the bytes that a full copy of each source takes. Those that reflinks copy for free are left out."""
+    async def kind_of(self, path: str) -> PathKind:
+        """Return what a normalized path of the host leads to."""
+        ...
+
+    async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
+        """Measure volumes and folders, each without the given paths in it. One that cannot be read is omitted."""
+        ...
+
+    async def free_bytes(self) -> int:
+        """Return how much space new snapshots may take."""
         ...
 
     async def is_file(self, path: str) -> bool:

@@ -122,8 +122,7 @@ class ContainerConnections:
             network_id = network.network_id
             name = network.settings.name
         now_ns = store.clock.now_ns()
-        by = store.requester(cause)
-        command = DisconnectContainer(container_id=container_id, at=now_ns, network_id=network_id, name=name, by=by)
+        command = DisconnectContainer(container_id=container_id, at=now_ns, network_id=network_id, name=name)
         await store.log.execute(command, cause=cause)
         after = await self._wait_for(container_id, lambda now: network_id not in now.disconnecting)
         if self._has_needless_gateway(after):

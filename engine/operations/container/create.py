@@ -21,7 +21,6 @@ from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.system.imports import ObjectRef
-from engine.aggregates.values.container.compose import scope_of
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, short
@@ -35,14 +34,12 @@ from engine.eventlog.store import StateStore
 from engine.eventlog.vault import Vault
 from engine.lib.errors import DriverError, NameInUseError, Rejected
 from engine.operations.container.new_mounts import NewMounts
-from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.swarm.attachments import with_swarm_networks
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.planning import transactions
 from engine.planning.container import random_names
 from engine.planning.container.create import ContainerPlanner, Request
-from engine.planning.rollback.sources import source_warnings
 from engine.reactors.container import ids
 from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.image.reactor import ImageReactor
@@ -206,7 +203,7 @@ class ContainerCreator:
 
             async def append_as(name: str) -> None:
                 commands = (
-                    *transactions.create(replace(command, name=name, by=self._store.requester(cause))),
+                    *transactions.create(replace(command, name=name)),
                     *ids.first_lease(self._settings, command),
                 )
                 await self._store.log.execute(*encrypted_volumes, *commands, cause=cause)
@@ -223,21 +220,19 @@ class ContainerCreator:
 
 
 class CreateOperations:
-    """`docker create`. Unlike the containers of tasks, those of clients belong to deployments, and need addresses."""
+    """`docker create`. Unlike the containers of tasks, those of clients need addresses on the swarm's networks."""
 
     def __init__(
         self,
         store: StateStore,
         creator: ContainerCreator,
         swarm: SwarmAccess,
-        deployments: DeploymentHistory,
         networks: NetworkReader,
     ) -> None:
         self._networks = networks
         self._store = store
         self._creator = creator
         self._swarm = swarm
-        self._deployments = deployments
 
     async def create(self, name: str, request: Request, options: CreateOptions, cause: Cause) -> CreatedContainer:
         """Create a container, and get it addresses on the swarm's networks that it names.
@@ -245,17 +240,15 @@ class CreateOperations:
         The name must be valid, or "" for a random one. Raises like `ContainerCreator.create`.
         """
         store = self._store
-        await self._deployments.before_change(scope_of(name, request.config.labels), cause)
         container_id = await store.vault.new_container_id()
         async with AsyncExitStack() as stack:
             async with _key_erased_on_failure(store.vault, container_id):
                 request = await with_swarm_networks(store.views, self._swarm.attachments, stack, container_id, request)
             created = await self._creator.create(container_id, name, request, options, cause)
         state = store.container(container_id)
-        about_data = (*source_warnings(state, store.views), *await self._deployments.data_warnings(state))
         about_ids = default_range_warnings(request.host, state.host, state.mounts)
         about_networks = await self._network_warnings(container_id)
-        return replace(created, warnings=(*created.warnings, *about_data, *about_ids, *about_networks))
+        return replace(created, warnings=(*created.warnings, *about_ids, *about_networks))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:
         """Warn of user-defined networks that are cut off. The API has no warnings in its answer to a start."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
 from functools import partial
 
 import trio
@@ -22,12 +21,9 @@ class DependencyWait:
 
     Args:
         timeout_s: The time that each dependency gets, however many containers need it. With 0, nothing is checked.
-        optional: The ids of the containers that are waited for, but whose failure does not count.
     """
 
-    def __init__(self, store: StateStore, timeout_s: int, optional: Container[str] = ()) -> None:
-        self._optional = optional
-        self._given_up: set[ContainerID] = set()
+    def __init__(self, store: StateStore, timeout_s: int) -> None:
         self._store = store
         self._timeout_s = timeout_s
         self._graph = DependencyGraph(())
@@ -50,9 +46,6 @@ class DependencyWait:
                 (pending.container_id, pending.need), trio.current_time() + self._timeout_s
             )
             if trio.current_time() >= deadline:
-                if pending.container_id in self._optional:
-                    self._given_up.add(pending.container_id)
-                    continue
                 problem = "is not healthy" if pending.need is Need.HEALTHY else "has not completed"
                 return _unmet(pending, f"{problem} after {self._timeout_s} seconds (dependency-timeout)")
             with trio.move_on_at(deadline):
@@ -74,7 +67,6 @@ class DependencyWait:
         failure = ""
         for dependency in graph.dependencies(state):
             is_unmet = dependency.readiness in (Readiness.PENDING, Readiness.STOPPED)
-            is_unmet = is_unmet and dependency.container_id not in self._given_up
             if not is_unmet or dependency.need not in (Need.HEALTHY, Need.COMPLETED):
                 continue
             other = graph.states[dependency.container_id]
@@ -85,7 +77,7 @@ class DependencyWait:
             else:
                 pending = dependency
                 continue
-            if (other.config.labels or {}).get(SERVICE_LABEL) in services and other.container_id not in self._optional:
+            if (other.config.labels or {}).get(SERVICE_LABEL) in services:
                 failure = _unmet(dependency, problem)
         return pending, failure
 

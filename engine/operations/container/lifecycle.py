@@ -26,7 +26,6 @@ from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.eventlog.store import StateStore
 from engine.lib.errors import NameInUseError, Reason, Rejected, UpdateInProgressError, prefixed, ungrouped
-from engine.operations.deployments.history import DeploymentHistory
 from engine.planning import transactions
 from engine.planning.container.create import checked_name
 from engine.planning.container.start_order import DependencyGraph, stopped_before
@@ -62,17 +61,14 @@ class ContainerOperations:
         store: StateStore,
         settings: LiveSettings,
         removal_delay: RemovalDelay,
-        deployments: DeploymentHistory,
         retention: RetentionPolicy,
         mounts: VolumeMounts,
     ) -> None:
         self._store = store
         self._settings = settings
         self._removal_delay = removal_delay
-        self._deployments = deployments
         self._retention = retention
         self._mounts = mounts
-        """The last stop of each container by a client. Compose stops a container before it removes it."""
 
     def find(self, reference: str) -> ContainerState:
         """Find a container by its id, its name, or a unique prefix of its id."""
@@ -93,7 +89,6 @@ class ContainerOperations:
             check_memory_limits(state.host)
         if state.filling:
             await wait_until_settled(store, container_id)
-        await self._deployments.before_start(state, cause)
         await wait_if_paused_by_snapshot(store, container_id)
         command = c.StartContainer(container_id=container_id, at=store.clock.now_ns(), checkpoint=checkpoint)
         state = store.newest(container_id)
@@ -173,7 +168,6 @@ class ContainerOperations:
             default_s = self._settings.config.default_stop_timeout_s
             await request_stop(self._store, settled, cause, default_timeout_s=default_s, options=options)
 
-        await self._deployments.before_change(state.scope, cause)
         return await self._when_settled(state.container_id, request)
 
     async def wait_for_stop(self, state: ContainerState) -> None:
@@ -198,7 +192,6 @@ class ContainerOperations:
 
     async def restart(self, state: ContainerState, options: StopOptions, cause: Cause) -> None:
         """Stop a container if it is running, start it, and wait for the outcome."""
-        await self._deployments.before_start(state, cause)
         state = await wait_until_settled(self._store, state.container_id)
         now_ns = self._store.clock.now_ns()
         timeout_s = stop_timeout_s(state, self._settings.config.default_stop_timeout_s, options)
@@ -375,7 +368,6 @@ class ContainerOperations:
         """
         store = self._store
         container_id = state.container_id
-        await self._deployments.before_removal(state, cause)
         terms = await self._retention.terms_for(requester or cause, (ObjectKind.CONTAINER, container_id))
 
         async def request(settled: ContainerState) -> None:
@@ -387,8 +379,7 @@ class ContainerOperations:
                 overrides_protection=prune_check is not None,
             )
             kept = keeping.container(terms, settled, store.views.networks, store.requester(cause))
-            pruned = self._deployments.prune_commands(settled) if prune_check else ()
-            await store.log.execute(*kept, command, *pruned, cause=cause, check=prune_check)
+            await store.log.execute(*kept, command, cause=cause, check=prune_check)
 
         if not store.newest(container_id).removes_itself:
             await self._when_settled(container_id, request, pauses=True)

@@ -14,14 +14,11 @@ from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.labels import SNAPSHOT_LABEL
 from engine.aggregates.volume import CreateVolume
-from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.eventlog.store import StateStore
-from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.errors import DriverError
 from engine.planning import transactions
 from engine.planning.container.create import volumes_of
-from engine.planning.snapshot import marked_sources, outermost_folders
 from engine.reactors.container import ids
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.volume.plugin_volumes import PluginVolumes
@@ -30,13 +27,10 @@ from engine.reactors.volume.plugin_volumes import PluginVolumes
 class NewMounts:
     """The steps of a container's creation that concern its mounts. Methods raise Rejected and DriverError."""
 
-    def __init__(
-        self, store: StateStore, storage: ContainerStorage, plugins: PluginVolumes, snapshots: SnapshotReader
-    ) -> None:
+    def __init__(self, store: StateStore, storage: ContainerStorage, plugins: PluginVolumes) -> None:
         self._store = store
         self._storage = storage
         self._plugins = plugins
-        self._snapshots = snapshots
 
     async def with_plugins(self, facts: RuleFacts, host: HostConfig, cause: Cause) -> tuple[RuleFacts, list[str]]:
         """Return the facts with the volume plugins that a container names, and warnings.
@@ -67,22 +61,11 @@ class NewMounts:
         for point in command.mounts:
             if point.type == "bind" and not point.create_source:
                 await self._storage.check_source(point)
-        await self._check_marked_folders(command)
         for chain in (command.layers, *(point.layers for point in command.mounts)):
             await self._storage.unpack_image(chain)
         return replace(
             command, needs_copy_up=any(self._storage.may_copy_up(command, point, facts) for point in command.mounts)
         )
-
-    async def _check_marked_folders(self, command: CreateContainer) -> None:
-        """Refuse now what an update's snapshot would refuse: Compose stops the old container only after this."""
-        for folder in outermost_folders(marked_sources(command, self._store.views)):
-            try:
-                await self._snapshots.find_folder(folder.name)
-            except DriverError as error:
-                if error.kind is ErrorKind.INVALID:  # The start creates a missing folder, and reports other errors.
-                    remedy = f"Change the mount, or take its path out of the label {SNAPSHOT_LABEL}"
-                    raise Rejected(Reason.INVALID, f"{error.message}. {remedy}") from error
 
     async def prepare_volumes(self, command: CreateContainer) -> None:
         """Wait until the volumes exist and are filled from the image.

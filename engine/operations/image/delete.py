@@ -254,7 +254,7 @@ class ImageRemovals:
     def _keep(self, terms: keeping.Terms | None, removal: Removal, *, needs_space: bool) -> keeping.Commands:
         """Return the commands with which undo keeps what a removal takes."""
         key = (ObjectKind.IMAGE, removal.image.image_id)
-        needs_space = needs_space and not any(self._store.claims.of(key, [Claim.ROLLBACK_OF_REMOVED]))
+        needs_space = needs_space and not any(self._store.claims.of(key, [Claim.ROLLBACK]))
         return keeping.image(terms, self._store.views.images, removal, needs_space=needs_space)
 
     async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:

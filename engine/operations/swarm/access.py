@@ -99,6 +99,13 @@ class SwarmAccess:
             labels = [service.spec.labels for service in self.membership.manager.views.services]
         return any(of_one.get(STACK_LABEL) == name for of_one in labels)
 
+    def has_service(self, name: str) -> bool:
+        """Like `has_stack`, for the name of a service."""
+        if self.status.manages:
+            return any(service.spec.name == name for service in self.membership.manager.views.services)
+        labels = (container.config.labels or {} for container in self._store.views.containers)
+        return any(of_one.get("com.docker.swarm.service.name") == name for of_one in labels)
+
     async def networks(self) -> SwarmNetworks:
         """Return the operations on the swarm's networks. Raises as `manager`."""
         manager = await self.manager()

@@ -20,7 +20,7 @@ from engine.aggregates.swarm_catalog import SERVICE
 from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.reference import parse
-from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, unknown_label_warnings
+from engine.aggregates.values.labels import unknown_label_warnings
 from engine.aggregates.values.network import secrets
 from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceID, ServiceSpec
@@ -167,9 +167,6 @@ class ServiceOperations:
     def _checked(self, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         spec = checked_spec(spec)
         self.warnings += unknown_label_warnings(spec.container.labels, also_known=LABELS)
-        if ON_FAILED_UPDATE_LABEL in spec.container.labels:
-            remedy = "use --update-failure-action rollback"
-            raise Rejected(Reason.INVALID, f"the label {ON_FAILED_UPDATE_LABEL} is not for services: {remedy}")
         swarm_networks = {*NODE_NETWORKS, *(network.name for network in self._views.networks)}
         for target in set(spec.network_ids) - swarm_networks:
             local = self._store.views.networks.get(target) or self._store.views.networks.named(target)

@@ -14,10 +14,13 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, VOLUME
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import DiscardKept, KeepObject, KeptState, KeptStatus, RemovedImage
 from engine.aggregates.network.network import NetworkState
+from engine.aggregates.upgrade import check_unlocked
+from engine.aggregates.values.container.compose import owning_project
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference, parse
@@ -30,7 +33,6 @@ from engine.operations.undo.successors import SuccessorRemover
 from engine.planning.image.removal import RemovalPlans
 from engine.planning.image.requests import PullRequest
 from engine.planning.network.create import taken_subnets
-from engine.planning.rollback.targets import forgetting_warnings, projects_needing
 from engine.planning.undo import limits
 from engine.planning.undo.removals import Choice, Removal, removals_of, select
 from engine.planning.undo.restore import (
@@ -43,6 +45,7 @@ from engine.planning.undo.restore import (
 )
 from engine.planning.undo.subnets import with_free_subnets
 from engine.planning.undo.successors import successors_of, superseded
+from engine.planning.upgrade.targets import forgetting_warnings, projects_needing
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.kept_files import KeptFileReactor, is_being_removed, wait_until_discarded
@@ -133,16 +136,12 @@ class UndoOperations:
         selection = selection_of(removal.records, self._store.views, new_name)
         with self._store.claims.holding(records=selection.records):
             leaving = successors_of(selection.records if remover else (), self._store.views)
+            self._check_projects_unlocked(selection.records, leaving.containers)
             selection = await self._with_free_subnets(selection, leaving.networks)
             leaving_ids = {state.container_id for state in leaving.containers}
             selection = await self._host.without_second_writers(selection, leaving_ids)
-            warnings = [
-                *selection.notes,
-                *self._limit_warnings(removal),
-                *await self._host.bind_warnings(
-                    filter(None, (record.removed.container for record in selection.records))
-                ),
-            ]
+            containers = filter(None, (record.removed.container for record in selection.records))
+            warnings = [*selection.notes, *self._limit_warnings(removal), *await self._host.bind_warnings(containers)]
             warnings += await self._files.fuller_volumes(selection.records, self.sizes())
             records = selection.records
             replaced: Sequence[KeptState] = ()
@@ -171,6 +170,12 @@ class UndoOperations:
             registries=_registries(pulls),
             replaced=replaced,
         )
+
+    def _check_projects_unlocked(self, records: Sequence[KeptState], leaving: Sequence[ContainerState]) -> None:
+        restored = (created.config for record in records if (created := record.removed.container))
+        for config in (*restored, *(state.config for state in leaving)):
+            if locked := self._store.views.upgrades.locked.get(owning_project(config.labels)):
+                check_unlocked(locked)
 
     async def rehearse_records(self, records: Sequence[KeptState], cause: Cause, after: Sequence[Command]) -> list[str]:
         """Check `restore_records` as if the commands `after` had run. Return the registries to pull from."""
@@ -225,7 +230,7 @@ class UndoOperations:
         return replace(outcome, records=[record for record in removal.records if record.kept_id in forgotten])
 
     def _select(self, choice: Choice, cause: Cause) -> Removal:
-        """Find a choice. What a deployment keeps beyond its time needs a name, because later removals have expired."""
+        """Find a choice. What an upgrade keeps beyond its time needs a name, because later removals have expired."""
         now_ns = self._store.steady_clock.now_ns()
         removals = [removal for removal in self.removals() if choice.name or removal.records[-1].until > now_ns]
         return select(removals, choice, cause.actor)

@@ -31,7 +31,6 @@ from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.lib.errors import Rejected
 from engine.operations.container.dependencies import DependencyWait
-from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.disk.watch import DiskWatch
 from engine.planning.claims import Deleter
 from engine.planning.container.start_order import DependencyGraph, has_dependencies
@@ -63,14 +62,12 @@ class UndoWorkflow:
         settings: LiveSettings,
         files: KeptFileReactor,
         watch: DiskWatch,
-        deployments: DeploymentHistory,
         booted: trio.Event,
     ) -> None:
         self._store = store
         self._settings = settings
         self._files = files
         self._watch = watch
-        self._deployments = deployments
         self._booted = booted
         self._config = settings.config.undo
         if settings.config.disk.keep_free and not self._config.min_free:
@@ -148,8 +145,6 @@ class UndoWorkflow:
         if is_untouched():  # It ran before its removal, so it starts also if a condition is not met.
             await dependencies.wait(store.newest(container_id))
         try:
-            if is_untouched():
-                await self._deployments.before_start(store.newest(container_id), requester)
             if is_untouched():
                 intent = c.StartContainer(container_id=container_id, at=store.clock.now_ns())
                 start = start_commands(store, self._settings.host.ephemeral, store.newest(container_id), intent)

@@ -21,7 +21,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from itertools import combinations, dropwhile
+from itertools import dropwhile, permutations, starmap
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -52,7 +52,7 @@ from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_wit
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.host import ProcessTable
 from engine.drivers.interfaces.runtime import Meter
-from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
+from engine.drivers.interfaces.snapshots import Progress, SnapshotReader, StopWriters
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
@@ -80,11 +80,13 @@ _Snapshot = TypeVar("_Snapshot", SnapshotState, CreateSnapshot)
 
 
 class SnapshotTerms(NamedTuple):
-    """The terms of snapshots that are taken for a deployment, a project or a restore.
+    """The terms of snapshots that are taken for an upgrade, a project or a restore.
 
     Attributes:
         keep_for_ns: See `SnapshotSpec`.
         project: See `SnapshotSpec`.
+        left_out: `SnapshotSpec.left_out` for each folder that has any, by its path.
+        has_any_size: See `SnapshotSpec`.
         discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
         commands: Returns more commands for the transaction that completes the copy.
     """
@@ -93,6 +95,8 @@ class SnapshotTerms(NamedTuple):
     commands: Callable[[], Iterable[Command]] = tuple
     project: ProjectData | None = None
     discards_present: bool = False
+    left_out: Mapping[str, tuple[str, ...]] = {}
+    has_any_size: bool = False
 
 
 _MANUAL = SnapshotTerms()
@@ -144,17 +148,6 @@ class SnapshotOperations:
                 logger.warning("%s gets no snapshot: %s", source.name, error.message)
         return found
 
-    async def is_file(self, data: Data) -> bool:
-        """Return whether a bind is known to be a single file or a socket, and not a folder."""
-        try:
-            return isinstance(data, Folder) and await self._files.is_file(data.name)
-        except DriverError:  # A missing one becomes a folder at the start.
-            return False
-
-    async def copy_sizes(self, sources: Iterable[VolumeState | Folder]) -> Mapping[Data, int]:
-        """Return the bytes of the data root that a full copy of each would take."""
-        return await self._files.copy_sizes(list(map(data_in, await self.existing(sources))))
-
     async def check_folders(
         self, restored: Iterable[Data], own: Collection[str] = (), *, may_pause: bool = False
     ) -> list[ContainerState]:
@@ -195,7 +188,7 @@ class SnapshotOperations:
             await self._check_same(data)
         await self._reactor.require_disks([data])
         present = data if isinstance(data, Folder) else data.name
-        async with aclosing(self._files.changes(snapshot.spec.snapshot_id, present)) as lines:
+        async with aclosing(self._files.changes(snapshot.spec.snapshot_id, present, snapshot.spec.left_out)) as lines:
             async for chunk in lines:
                 yield chunk
         self._check_sources([snapshot])
@@ -207,15 +200,22 @@ class SnapshotOperations:
         progress: Progress,
         cause: Cause,
         terms: SnapshotTerms = _MANUAL,
+        stop_writers: StopWriters | None = None,
     ) -> list[str]:
-        """Take snapshots at one moment, and return their references. Without a name, it is the time."""
+        """Take snapshots at one moment, and return their references. Without a name, it is the time.
+
+        `stop_writers` is called when most files are copied. The writers that still run after it are paused.
+        """
         volumes = [await self._identified(each) for each in volumes]
         name = name or self.new_name("", [volume.name for volume in volumes])
         check_snapshot_name(name)
         requests = [self._request(f"{volume.name}@{name}", volume, volume, terms) for volume in volumes]
-        self._reactor.freezer.check(map(data_in, volumes))
+        if stop_writers is None:
+            self._reactor.freezer.check(map(data_in, volumes))
         async with self._begun(requests, cause):
-            sizes = await self._reactor.copy(requests, volumes, progress, cause, is_for_swap=False)
+            sizes = await self._reactor.copy(
+                requests, volumes, progress, cause, is_for_swap=False, stop_writers=stop_writers
+            )
             self._check_sources(volumes)
             reports = [
                 ReportSnapshotCreated(reference=request.reference, size_bytes=size)
@@ -316,7 +316,7 @@ class SnapshotOperations:
     ) -> dict[VolumeName, VolumeState]:
         """Raise Rejected for a restore that cannot succeed, and return those of its volumes that exist."""
         data = [snapshot.data for snapshot in snapshots]
-        if not data or any(overlap(*pair) for pair in combinations(data, 2)):
+        if not data or any(starmap(_covers, permutations(snapshots, 2))):
             raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
         for snapshot in snapshots:
             if not snapshot.keep:
@@ -446,6 +446,17 @@ class SnapshotOperations:
         async with self._begun(list(filter(None, requests.values())), cause):
             return await self._reactor.unpack(requests, archive, cause)
 
+    async def create_empty(self, source: VolumeState | Folder, name: str, cause: Cause, terms: SnapshotTerms) -> None:
+        """Make a snapshot without files. Its restore empties a volume or folder, as if Docker had just created it."""
+
+        async def archive() -> AsyncIterator[bytes]:
+            root = tarfile.TarInfo(".")
+            root.type, root.mode = tarfile.DIRTYPE, 0o755
+            yield root.tobuf() + bytes(2 * tarfile.BLOCKSIZE)
+
+        source = await self._identified(source)
+        await self.unpack({".": self._request(f"{source.name}@{name}", source, source, terms)}, archive(), cause)
+
     async def make_folder(self, path: str) -> Folder:
         """Return an empty folder that can have snapshots. A missing one is created."""
         return await self._reactor.make_folder(path)
@@ -486,8 +497,12 @@ class SnapshotOperations:
             labels = {}
             limit = ""
             identity = settings.identity
+        # A restore saves exactly what it will overwrite.
+        original = source.spec if isinstance(source, SnapshotState) else None
         spec = SnapshotSpec(
             snapshot_id=self._store.entropy.hex_id(),
+            left_out=original.left_out if original else terms.left_out.get(source.name, ()),
+            has_any_size=original.has_any_size if original else terms.has_any_size,
             source=source.reference if isinstance(source, SnapshotState) else source.name,
             labels=labels,
             limit=limit,
@@ -576,6 +591,12 @@ class SnapshotOperations:
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:
         for reference in references:
             await self._store.pump.outcome(SNAPSHOT, reference, lambda state: state.status not in statuses)
+
+
+def _covers(outer: SnapshotState, inner: SnapshotState) -> bool:
+    """Return whether the restore of one snapshot would overwrite the data of another."""
+    left_out = (Folder(outer.volume + path) for path in outer.spec.left_out)
+    return is_within(inner.data, outer.data) and not any(is_within(inner.data, folder) for folder in left_out)
 
 
 def _in_place(restores: Iterable[_Snapshot]) -> list[_Snapshot]:

@@ -9,11 +9,9 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.labels import (
-    ALL,
-    ON_FAILED_UPDATE_LABEL,
     SNAPSHOT_LABEL,
     excluded_paths,
-    marked_paths,
+    included_paths,
     unknown_label_warnings,
 )
 from engine.aggregates.values.network.port_holds import HOLD_LABEL
@@ -26,22 +24,16 @@ def label_warnings(config: ContainerConfig, host: HostConfig, mounts: Sequence[M
     yield from unknown_label_warnings(labels)
     if is_one_off(labels):  # It has the labels of its service, but not the ports.
         return
-    valid = {point.destination for point in mounts if point.type == "volume" or (point.type == "bind" and point.rw)}
-    valid.update(ALL for point in mounts if point.type == "volume")
-    if unmatched := [path for path in (*marked_paths(labels), *excluded_paths(labels)) if path not in valid]:
+    valid = {point.destination for point in mounts if point.type in ("volume", "bind")}
+    if unmatched := [path for path in (*included_paths(labels), *excluded_paths(labels)) if path not in valid]:
         yield (
             f"The label {SNAPSHOT_LABEL} has no effect for {', '.join(unmatched)}. It takes the paths at which the "
-            f"container mounts volumes or writable folders, or `{ALL}` for all of its volumes."
+            "container mounts volumes or folders."
         )
     test = config.healthcheck.test if config.healthcheck else None
     lacks_check = not test or test[0] == "NONE"
     if labels.get(ON_UNHEALTHY_LABEL) == "restart" and lacks_check and not host.network_mode.startswith("container:"):
         yield f"The label {ON_UNHEALTHY_LABEL} has no effect, because the container has no health check."
-    is_labelled = labels.get(ON_FAILED_UPDATE_LABEL, "none") != "none"
-    if is_labelled and host.auto_remove:
-        yield f"The label {ON_FAILED_UPDATE_LABEL} has no effect, because a container with --rm cannot be rolled back."
-    elif is_labelled and lacks_check:
-        yield f"The container has no health check, so {ON_FAILED_UPDATE_LABEL} notices only a crash, and not a hang."
     if labels.get(HOLD_LABEL, "false").lower() != "false":
         requests = port_requests((), host.port_bindings or {})
         if not any(request.first_port and request.protocol == "tcp" for request in requests):

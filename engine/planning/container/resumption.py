@@ -11,7 +11,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.compose import (
     depends_on,
-    hooked_service,
+    is_hook,
     is_one_off,
     project_of,
     service_of,
@@ -82,5 +82,5 @@ def unfinished_jobs(containers: Sequence[ContainerState]) -> Iterator[ContainerS
     }
     for state in containers:
         labels = state.config.labels
-        if not is_stopped(state) and (hooked_service(labels) or service_of(labels) in awaited):
+        if not is_stopped(state) and (is_hook(labels) or service_of(labels) in awaited):
             yield state

@@ -176,7 +176,7 @@ def over_space(
 
 
 def over_time_or_number(records: Sequence[KeptState], config: UndoConfig, now_ns: int) -> tuple[DiscardKept, ...]:
-    """Return the records to forget, given those that no deployment needs, oldest first."""
+    """Return the records to forget, given those that no rollback needs, oldest first."""
     if not config.enabled:
         return tuple(
             DiscardKept(kept_id=record.kept_id, reason="undo is turned off", forget=True) for record in records

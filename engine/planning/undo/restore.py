@@ -19,6 +19,7 @@ from engine.aggregates.image import image as images
 from engine.aggregates.kept import KeptState, ObjectKind, RemovedImage, RestoreKept
 from engine.aggregates.network.network import CreateNetwork, NetworkSettings, NetworkState, ReportNetworkReady
 from engine.aggregates.system.names import NameKind, ReserveName
+from engine.aggregates.values.container.compose import project_of
 from engine.aggregates.values.ids import ContainerID, Digest, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Target, image_alone
@@ -255,11 +256,11 @@ def check_name_is_free(record: KeptState, owner: object | None) -> None:
 
 
 def _check_not_replaced(record: KeptState, created: ContainerCreated, views: Views) -> None:
-    """Refuse to undo a removal that was part of an update, and point the user to `docker rollback`."""
-    owner = views.containers.named(created.name)
-    history = views.deployments.get(owner.scope) if owner else None
-    if history and any(record.removed.key in deployment.container_ids for deployment in history.deployments):
-        hint = f"`docker rollback {history.name}` reverts an update; {OTHER_NAME.format(name=created.name)}"
+    """Refuse to undo a removal that was part of an upgrade, and point the user to `docker rollback`."""
+    state = views.upgrades.get(project_of(created.config.labels))
+    is_of_upgrade = state is not None and any(record.removed.key in upgrade.container_ids for upgrade in state.kept)
+    if state is not None and is_of_upgrade and views.containers.named(created.name):
+        hint = f"`docker rollback {state.project}` takes an upgrade back; {OTHER_NAME.format(name=created.name)}"
         raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use by its replacement; {hint}")
 
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import deployment, plugin, volume
+from engine.aggregates import plugin, upgrade, volume
 from engine.aggregates.container import events as container
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.decider import Event, Recorded
@@ -39,7 +39,7 @@ MESSAGE_KINDS = frozenset(
         "conditions",
         "container",
         "daemon",
-        "deployment",
+        "upgrade",
         "drift",
         "exec",
         "image",
@@ -411,10 +411,10 @@ class EventTranslator:
         return [("daemon", action, "", identity | details)]
 
     def _report(self, key: str, recorded: Recorded) -> list[Draft]:
-        """Return a message that Docker does not have: the text about an update."""
-        assert isinstance(recorded.event, deployment.OutcomeTold), "no other event of a deployment makes a message"
-        report = recorded.event.report
-        details = {"name": key.partition("/")[2], "text": "\n".join(report.lines), "container": report.container_id}
+        """Return a message that Docker does not have: the text about an upgrade."""
+        assert isinstance(recorded.event, upgrade.OutcomeReported), "no other event of an upgrade makes a message"
+        report = recorded.event.outcome
+        details = {"name": key, "text": "\n".join(report.lines), "container": report.container_id}
         details["urgent"] = str(report.is_urgent).lower()
         return [("daemon", "update_reported", "", details)] if report.is_news else []
 
@@ -487,7 +487,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     membership.ClusterChanged: EventTranslator._cluster,
     conditions.ConditionRaised: EventTranslator._condition,
     conditions.ConditionCleared: EventTranslator._condition,
-    deployment.OutcomeTold: EventTranslator._report,
+    upgrade.OutcomeReported: EventTranslator._report,
     drift.DriftRepaired: EventTranslator._drift,
     drift.DriftLeft: EventTranslator._drift,
     **dict.fromkeys(_PLUGIN_ACTIONS, EventTranslator._plugin),

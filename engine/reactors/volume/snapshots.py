@@ -19,6 +19,7 @@ from engine.aggregates.snapshot import (
     ReportSnapshotRemoved,
     ReportSnapshotSwapped,
     ReportSwapFailed,
+    SnapshotSpec,
     SnapshotState,
     SnapshotStatus,
 )
@@ -26,7 +27,7 @@ from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder, Volume
 from engine.aggregates.volume import VolumeState
-from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
+from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, StopWriters, TreeCopy
 from engine.eventlog.store import StateStore, follow_states
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.errors import DriverError
@@ -66,6 +67,7 @@ class SnapshotReactor:
         cause: Cause,
         *,
         is_for_swap: bool,
+        stop_writers: StopWriters | None = None,
     ) -> Sequence[int]:
         """Copy each source for its request, and return the sizes. Either all sources are snapshots, or none."""
         copies = []
@@ -80,18 +82,18 @@ class SnapshotReactor:
                 previous = "" if is_for_swap else self._previous(Volume(source.name))
                 copies.append(copy._replace(source=source.name, from_snapshot_id=previous))
             elif isinstance(source, Folder):
-                copies.append(self._copy_of(spec.snapshot_id, source))
+                copies.append(self._copy_of(spec, source))
             else:
                 copies.append(copy._replace(from_snapshot_id=source.spec.snapshot_id))
         freeze = None if isinstance(sources[0], SnapshotState) else partial(self.freezer.frozen, requests, cause)
         touched = [request.data for request in requests]
         touched += [Volume(source.name) for source in sources if isinstance(source, VolumeState)]
         async with self._on_disks(touched):
-            return await self._files.copy(copies, progress, freeze)
+            return await self._files.copy(copies, progress, freeze, stop_writers)
 
     async def save_present(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
         """Copy the present files of held data for its restores in place, and return the sizes."""
-        copies = [self._copy_of(each.spec.snapshot_id, each.data) for each in restores]
+        copies = [self._copy_of(each.spec, each.data) for each in restores]
         async with self._on_disks([each.data for each in restores]):
             return await self._files.copy(copies, progress, nullcontext) if copies else ()
 
@@ -112,8 +114,11 @@ class SnapshotReactor:
         yield
         await self.require_disks(data)
 
-    def _copy_of(self, snapshot_id: str, data: Data) -> TreeCopy:
-        return TreeCopy(snapshot_id, _tree_of(data), self._previous(data))
+    def _copy_of(self, spec: SnapshotSpec, data: Data) -> TreeCopy:
+        previous = self._previous(data)
+        return TreeCopy(
+            spec.snapshot_id, _tree_of(data), previous, left_out=spec.left_out, has_any_size=spec.has_any_size
+        )
 
     def _previous(self, data: Data) -> str:
         """Return the id of the snapshot with which a new one shares unchanged files, or ""."""
@@ -140,7 +145,9 @@ class SnapshotReactor:
     async def rehearse_restore(self, snapshot: SnapshotState) -> None:
         """Raise DriverError if a restore in place would stop halfway. A swap cannot."""
         if await self.is_in_place(snapshot.data):
-            await self._files.rehearse_restore(snapshot.spec.snapshot_id, _tree_of(snapshot.data))
+            await self._files.rehearse_restore(
+                snapshot.spec.snapshot_id, _tree_of(snapshot.data), snapshot.spec.left_out
+            )
 
     async def restore_warnings(self, snapshot: SnapshotState) -> list[str]:
         """Return what a restore of the snapshot may not bring back."""
@@ -210,7 +217,9 @@ class SnapshotReactor:
                 async with self._on_disks([state.data]):
                     if volume := self._store.views.volumes.get(state.volume):  # It may not have been used yet.
                         await self._mounts.directories.create_even_if_lost(volume)
-                    await self._files.restore_folder(source.spec.snapshot_id, _tree_of(state.data))
+                    await self._files.restore_folder(
+                        source.spec.snapshot_id, _tree_of(state.data), source.spec.left_out
+                    )
             except DriverError as error:
                 error_text = error.message
         if error_text:
@@ -227,7 +236,7 @@ class SnapshotReactor:
         reference = unused_name(restore.reference + RESUMED, taken.__contains__)
         spec = replace(restore.spec, snapshot_id=store.entropy.hex_id(), source=restore.volume)
         request = CreateSnapshot(reference=reference, at=store.clock.now_ns(), spec=spec)
-        copy = TreeCopy(spec.snapshot_id, _tree_of(restore.data), restore.spec.snapshot_id)
+        copy = self._copy_of(spec, restore.data)._replace(from_snapshot_id=restore.spec.snapshot_id)
         await store.log.execute(request, cause=cause)
         try:
             (size_bytes,) = await self._files.copy([copy], Progress(), nullcontext)

@@ -17,19 +17,15 @@ CLEARED_MAX = 10
 def condition_failures(reader: LogReader, first: int, last: int) -> Iterator[Failure]:
     """Yield the conditions that still held at the position `last`, and those that were cleared from `first` on."""
     raised: dict[str, Recorded] = {}
-    cleared: list[tuple[str, Recorded, Recorded]] = []
+    cleared: list[tuple[Recorded, Recorded]] = []
     for recorded in reader.history(f"conditions:{HOST}", upto=last):
         if isinstance(recorded.event, ConditionRaised):
-            key = recorded.event.condition.key
-            raised[key] = recorded
-            if recorded.event.condition.kind == "rollback":  # An update fails once, even if its project is restored.
-                cleared = [episode for episode in cleared if episode[0] != key]
+            raised[recorded.event.condition.key] = recorded
         elif isinstance(recorded.event, ConditionCleared):
-            key = recorded.event.condition.key
-            start = raised.pop(key, None)
+            start = raised.pop(recorded.event.condition.key, None)
             if start is not None and recorded.position >= first:
-                cleared.append((key, start, recorded))
-    for _, start, end in cleared[-CLEARED_MAX:]:
+                cleared.append((start, recorded))
+    for start, end in cleared[-CLEARED_MAX:]:
         yield _failure(start, end)
     for start in raised.values():
         yield _failure(start, None)

@@ -22,8 +22,8 @@ PLANNERS = {
 }
 """Modules that only compose removals, each with the one that commits them."""
 GIVEN_THEIR_OBJECTS = {
-    "operations/rollback/requests.py",  # rehearses the removal of a deployment's containers
     "operations/undo/requests.py",  # `undo --forget`
+    "operations/upgrade/rollbacks.py",  # `rollback --forget`
     "planning/undo/successors.py",  # rehearses `undo --replace`
     "reactors/container/remove.py",  # the anonymous volumes of a removed container
     "reactors/network/local_networks.py",  # a node's copy of a swarm's network
@@ -33,7 +33,7 @@ GIVEN_THEIR_OBJECTS = {
 }
 REASONS = {
     "protected_objects": {"planning/disk.py"},  # only to report sizes
-    "deployed_objects": {"planning/rollback/targets.py"},
+    "rollback_objects": {"planning/upgrade/targets.py"},
     "is_restoring": set(),
     "has_image": {"reactors/image/reactor.py", "projections/images.py"},
     "awaits_start_at_boot": {"daemon/reactors.py"},

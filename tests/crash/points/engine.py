@@ -20,8 +20,7 @@ from engine.daemon import bootstrap
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.linux.runtime import connection
 from engine.eventlog.write.recorder import LogRecorder
-from engine.operations.rollback import readiness
-from engine.planning.rollback import automatic, verdicts
+from engine.operations.upgrade import expiry
 from tests.crash.points.control import VARIABLE, Control
 
 EFFECTS = (
@@ -71,8 +70,7 @@ def with_points(control: Control) -> None:
 
     bootstrap._drivers = drivers
     LogRecorder.insert_events = insert_events  # type: ignore[method-assign]
-    connection.UNUSED_S = readiness.DELAY_S = math.inf  # the points of an operation must not depend on the clock
-    automatic.QUIET_NS = verdicts.STAY_UP_S = 0
+    connection.UNUSED_S = expiry.DELAY_S = math.inf  # the points of an operation must not depend on the clock
     connection.SCRIPT = str(Path(__file__).with_name("supervisor") / "__main__.py")
 
 

@@ -20,6 +20,7 @@ from tests.support.clients.buildx import PLUGINS
 from tests.support.engine import COMMAND_S, Engine
 from tests.support.images import TestImage, image_of, layer_of
 from tests.support.servers.registry import TestRegistry
+from tests.support.upgrade import one_service
 
 LIVING = Workload(lines=ENDLESS).command
 IMAGE: TestImage = image_of(layer_of({"a": b"a" * 200_000}), layer_of({"b": b"b" * 200_000}))
@@ -50,23 +51,25 @@ class Buildx(NamedTuple):
         return 500 if done.returncode else 200, done.stderr
 
 
-class FailedUpdate(NamedTuple):
-    """No request: the updated service of `shop` crashes. Its status is 200 once the engine has rolled it back."""
+class FailedUpgrade(NamedTuple):
+    """The report that `compose up` has failed. Its status is 200 once the engine has rolled the upgrade back."""
 
-    path: str = "/deployments/shop"
+    headers: dict[str, str]
+    connection: contextlib.ExitStack
+    path: str = "/upgrades/victim/continue"
 
     def send(self, engine: Engine) -> tuple[int, bytes]:
         def is_rolled_back() -> bool:
             with contextlib.suppress(OSError, http.client.HTTPException):
-                return len(engine.json(self.path)) == 3
+                return bool(one_service.end_up(engine, "victim", self.headers, 1)["ExitCode"] == 3)
             return False
 
-        (engine.data_root / "volumes/left/_data/crash").touch()
-        engine.wait_for(is_rolled_back, COMMAND_S)
+        with self.connection:
+            engine.wait_for(is_rolled_back, COMMAND_S)
         return 200, b""
 
 
-Action = Call | Buildx | FailedUpdate
+Action = Call | Buildx | FailedUpgrade
 
 
 def folder_of(engine: Engine) -> Path:
@@ -277,54 +280,56 @@ def remove_snapshot(place: Place) -> Call:
     return Call("DELETE", "/snapshots/@one")
 
 
-def _deploy_twice(place: Place, *binds: str, **update: Any) -> None:
-    """Run a service, and create its replacement as Compose does. `pids` tells the two apart."""
-    place.do("POST", "/volumes/create", {"Name": "left", "Labels": {"ishmael.snapshot": "on-replace"}})
+def _replace_in_upgrade(place: Place, stack: contextlib.ExitStack, *, with_folder: bool) -> dict[str, str]:
+    """Run a service, replace it in an upgrade, and change its data. `pids` tells the two versions apart."""
+    engine = place.engine
+    place.do("POST", "/volumes/create", {"Name": "left"})
     place.write("left", "old")
-    for name, pids in (("victim", 71), ("new", 72)):
-        labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service")}
-        labels["com.docker.compose.config-hash"] = name
-        labels |= {"ishmael.snapshot": "/folder"} if binds else {}
-        host = {"Binds": ["left:/left", *binds], "PidsLimit": pids}
-        body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0, "Labels": labels, "HostConfig": host}
-        if name == "new" and update:
-            body |= update | {"Labels": labels | update["Labels"]}
-        place.do("POST", f"/containers/create?name={name}", body)
-        if name == "victim":
-            place.do("POST", "/containers/victim/start")
-    place.do("DELETE", "/containers/victim?force=1")
-    place.do("POST", "/containers/new/rename?name=victim")
+    binds = ["left:/left", *([place.write_folder("old")] if with_folder else [])]
 
+    def run(pids: int, **headers: str) -> None:
+        body = {
+            "Image": "busybox",
+            "Cmd": ["sleep", "1000"],
+            "StopTimeout": 0,
+            "Labels": one_service.service_labels("victim"),
+        }
+        engine.request(
+            "POST",
+            "/containers/create?name=victim",
+            body | {"HostConfig": {"Binds": binds, "PidsLimit": pids}},
+            **headers,
+        )
+        assert engine.request("POST", "/containers/victim/start", **headers)[0] == 204
 
-def roll_back(place: Place) -> Call:
-    _deploy_twice(place)
-    place.do("POST", "/containers/victim/start")
+    run(71)
+    headers = stack.enter_context(one_service.upgrading(engine, "victim"))
+    engine.request("DELETE", "/containers/victim", **headers)
+    run(72, **headers)
     place.write("left", "new")
-    return Call("POST", "/deployments/shop/rollback?with-data=1&detach=1")
+    if with_folder:
+        place.write_folder("new")
+    return headers
+
+
+def roll_back(place: Place, *, with_folder: bool = False) -> Call:
+    with contextlib.ExitStack() as stack:
+        one_service.end_up(place.engine, "victim", _replace_in_upgrade(place, stack, with_folder=with_folder), 0)
+    return Call("POST", "/upgrades/victim/rollback?with-data=1")
 
 
 def roll_back_folder(place: Place) -> Call:
-    _deploy_twice(place, place.write_folder("old"))
-    place.do("POST", "/containers/victim/start")
-    place.write("left", "new")
-    place.write_folder("new")
-    return Call("POST", "/deployments/shop/rollback?with-data=1&detach=1")
+    return roll_back(place, with_folder=True)
 
 
-def roll_back_automatically(place: Place) -> FailedUpdate:
-    command = ["sh", "-c", "until [ -e /left/crash ]; do sleep 0.05; done; exit 1"]
-    _deploy_twice(
-        place, place.write_folder("old"), Cmd=command, Labels={"ishmael.on-failed-update": "rollback-with-data"}
-    )
-    place.do("POST", "/containers/victim/start")
-    place.write("left", "new")
-    place.write_folder("new")
-    return FailedUpdate()
+def roll_back_automatically(place: Place) -> FailedUpgrade:
+    stack = contextlib.ExitStack()
+    return FailedUpgrade(_replace_in_upgrade(place, stack, with_folder=True), stack)
 
 
-def forget_deployments(place: Place) -> Call:
+def forget_upgrades(place: Place) -> Call:
     roll_back(place)
-    return Call("DELETE", "/deployments/shop")
+    return Call("DELETE", "/upgrades/victim")
 
 
 def load(place: Place) -> Call:
@@ -413,7 +418,7 @@ OPERATIONS: dict[str, Operation] = {
         remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
         snapshot_folder, restore_folder, roll_back_folder,
         buildx_with_push, prune_builds, undo, forget,
-        snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot, roll_back, forget_deployments,
+        snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot, roll_back, forget_upgrades,
         roll_back_automatically,
     )
 }  # fmt: skip
@@ -435,7 +440,7 @@ def look(engine: Engine) -> dict[str, Any]:
         "containers": containers,
         "networks": sorted(network["Name"] for network in engine.json("/networks")),
         "volumes": sorted("anonymous" if len(name) == 64 else name for name in volumes),
-        "deployments": [len(engine.json(f"/deployments/{name}")) for name in engine.json("/deployments")],
+        "upgrades": [row["Status"] for name in engine.json("/upgrades") for row in engine.json(f"/upgrades/{name}")],
         "data": {mark.parts[-3]: mark.read_text() for mark in engine.data_root.glob(f"volumes/*/_data/{MARK}")},
         "folder": {path.name: path.read_text() for path in folder_of(engine).glob("*")},
         "snapshots": sorted(
@@ -450,8 +455,8 @@ def look(engine: Engine) -> dict[str, Any]:
 def tidy(place: Place) -> None:
     """Restore the state before the first operation."""
     engine = place.engine
-    for name in engine.json("/deployments"):
-        engine.request("DELETE", f"/deployments/{name}")
+    for name in engine.json("/upgrades"):
+        engine.request("DELETE", f"/upgrades/{name}")
     for row in engine.json("/containers/json?all=1"):
         engine.request("DELETE", f"/containers/{row['Id']}?force=1&v=1")
     for network in engine.json("/networks"):

@@ -38,7 +38,7 @@ with socket.create_connection(("::1", 8080), {DEADLINE_S}) as client:
 
 @pytest.fixture
 def engine() -> Iterator[BreakableEngine]:
-    engine = BreakableEngine("--deployment-observation=86400")  # The task that watches `web` must not end.
+    engine = BreakableEngine()
     try:
         engine.start()
         engine.load_busybox()

@@ -27,7 +27,7 @@ def test_the_demo_tells_its_story_and_cleans_up(tmp_path_factory: pytest.TempPat
 
     assert demo.returncode == 0, output
     assert "report ran out of memory" in output
-    assert "It was rolled back" in output
+    assert "the old version works again" in output
     assert "Restored what root removed" in output
     assert output.count("/orders\n  order 1: a harpoon\n") == 4
     assert "make install" in output

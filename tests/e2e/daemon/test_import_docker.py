@@ -322,7 +322,8 @@ def test_the_first_update_saves_a_volume_that_was_moved_before_the_import(move: 
     engine = move.engine
     engine.cli("start", "--attach", "web")
     engine.cli("rm", "web")
-    engine.cli(*web, "--label=ishmael.snapshot=/data", "busybox", "sh", "-c", "echo garbage >/data/file")
+    engine.request("POST", "/snapshots/create?of=data")
+    engine.cli(*web, "busybox", "sh", "-c", "echo garbage >/data/file")
     (snapshot,) = engine.json("/snapshots")
     engine.cli("volume", "create", f"--opt=from=data@{snapshot['Name']}", "saved")
     assert engine.out("run", "--rm", "-vsaved:/data", "busybox", "cat", "/data/file") == "orders"

@@ -21,6 +21,7 @@ from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
+from tests.support.upgrade import one_service
 
 pytestmark = pytest.mark.root
 IMAGES, DISK_BYTES, KEEP_FREE = (1000, 1000 * MB, "10%") if IS_FULL_TRIAL else (20, 160 * MB, "50%")
@@ -109,18 +110,14 @@ def test_the_largest_users_are_named_when_nothing_is_left_to_free() -> None:
 def test_a_replaced_container_that_fills_the_disk_is_named_as_a_rollback_target() -> None:
     with engine_on_small_disk(100 * MB, {"disk": {"keep-free": "50%"}}) as engine:
         engine.load_busybox()
-        labels = ("project=shop", "service=app", "container-number=1", "oneoff=False")
-        service = ["-d", "--init", *(f"--label=com.docker.compose.{label}" for label in labels)]
-        engine.cli("run", *service, "--name", "old", "-l", f"{CONFIG_HASH}=1", "busybox", "sleep", "1000")
-        engine.cli("exec", "old", "sh", "-c", f"head -c {60 * MB} /dev/zero > /junk")
+        one_service.up(engine, "shop", "--init", "busybox", "sleep", "1000")
+        engine.cli("exec", "shop", "sh", "-c", f"head -c {60 * MB} /dev/zero > /junk")
 
         def causes() -> str:
             return " ".join(row["Cause"] for row in engine.json("/health")["Conditions"])
 
-        engine.wait_for(lambda: "the files of container old" in causes())
-        engine.cli("create", *service[1:], "--name", "new", "-l", f"{CONFIG_HASH}=2", "busybox", "sleep", "1000")
-        engine.cli("rm", "-f", "old")
-        engine.cli("start", "new")
+        engine.wait_for(lambda: "the files of container shop" in causes())
+        one_service.upgrade(engine, "shop", "--init", "busybox", "sleep", "1000")
         engine.wait_for(lambda: "`docker rollback --forget shop` deletes" in causes(), timeout_s=60)
 
 

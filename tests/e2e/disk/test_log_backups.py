@@ -12,6 +12,7 @@ import pytest
 
 from tests.e2e.upgrades.releases import set_aside
 from tests.support.engine import Engine, run_ishmaeld
+from tests.support.upgrade import one_service
 
 pytestmark = pytest.mark.slow
 
@@ -123,12 +124,10 @@ def test_a_removal_does_not_take_the_next_volume_of_that_name(engine: Engine, tm
 
 
 def test_a_rollback_is_not_repeated(engine: Engine, tmp_path: Path) -> None:
-    options = ("--detach", "--init", "--name=app", "--label=ishmael.snapshot=/data", "--volume=db:/data")
-    for seconds in ("1000", "2000"):
-        engine.cli("rm", "--force", "app")
-        engine.cli("run", *options, "busybox", "sleep", seconds)
-    engine.cli("rollback", "--with-data", "--detach", "app")
-    back_up_as_of(engine, tmp_path, "deployment.rollback_requested")
+    for deploy in (one_service.up, one_service.upgrade):
+        deploy(engine, "app", "--init", "--volume=db:/data", "busybox", "sleep", "1000")
+    engine.cli("rollback", "--with-data", "app")
+    back_up_as_of(engine, tmp_path, "upgrade.rollback_requested")
     on_volume(engine, "echo new > rows")
     former_id = engine.json("/containers/app/json")["Id"]
 

@@ -15,6 +15,7 @@ from tests.support.engine import Engine, run_ishmaeld
 from tests.support.guides import Guide
 from tests.support.images import image_of, layer_of
 from tests.support.layouts import FOLDERS, Layout, entries
+from tests.support.upgrade import one_service
 
 PRUNES = ("containers/prune", 'images/prune?filters={"dangling":["false"]}', 'volumes/prune?filters={"all":["true"]}')
 
@@ -397,9 +398,8 @@ def test_nothing_takes_an_empty_mount_point_for_the_data(unstarted: Engine, layo
     for folder, disk in disks.items():
         layout.mount(disk, root / folder)
     engine = started(unstarted)
-    for seconds in ("1000", "2000"):
-        engine.request("DELETE", "/containers/app?force=1")
-        engine.cli("run", "-d", "--name=app", "--stop-signal=KILL", "-v", "db:/v", "busybox", "sleep", seconds)
+    for deploy in (one_service.up, one_service.upgrade):
+        deploy(engine, "app", "--stop-signal=KILL", "-v", "db:/v", "busybox", "sleep", "1000")
     engine.cli("snapshot", "create", "db", "--name", "one")
     pid = engine.json("/containers/app/json")["State"]["Pid"]
     for folder, disk in disks.items():

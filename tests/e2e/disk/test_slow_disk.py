@@ -23,12 +23,14 @@ SHOP = """
 services:
   db:
     image: busybox
+    pull_policy: never
     stop_signal: SIGKILL
     command: sleep 1000
     healthcheck: {{test: "true", interval: 1s}}
     volumes: ["data:/data"]
   app:
     image: busybox
+    pull_policy: never
     stop_grace_period: 1s
     command: sleep 1000
     environment: [VERSION={version}]
@@ -84,9 +86,10 @@ def test_a_project_is_started_updated_rolled_back_and_removed(host: tuple[Engine
     install_cli_plugins(engine)
     shop = compose.Project(engine, tmp_path)
     disk.set_speed(BYTES_PER_S, FLUSH_S)
-    for version in (1, 2):
-        disk.add_backlog(BACKLOG_BYTES)
-        shop.write(compose=SHOP.format(version=version))("up", "-d", "--wait")
+    disk.add_backlog(BACKLOG_BYTES)
+    shop.write(compose=SHOP.format(version=1))("up", "-d", "--wait")
+    disk.add_backlog(BACKLOG_BYTES)
+    shop.write(compose=SHOP.format(version=2)).upgrade()
     assert shop("exec", "app", "sh", "-c", "echo $VERSION") == "2"
     disk.add_backlog(BACKLOG_BYTES)
     engine.cli("rollback", "shop")

@@ -32,10 +32,12 @@ def own_engine(tmp_path: Path) -> Iterator[Engine]:
         yield engine
 
 
-def test_first_steps(own_engine: Engine, tmp_path: Path) -> None:
-    install_plugin(own_engine)
-    with Guide("getting-started/first-steps.md", tmp_path) as guide:
-        guide.run(own_engine)
+def test_first_steps(tmp_path: Path) -> None:
+    (tmp_path / "compose.override.yaml").write_text("services: {web: {pull_policy: never}}")  # There is no registry.
+    with running_engine(config_flag(tmp_path / "etc"), "--deployment-observation=2") as engine:
+        install_plugin(engine)
+        with Guide("getting-started/first-steps.md", tmp_path) as guide:
+            guide.run(engine)
 
 
 def test_networking(own_engine: Engine, tmp_path: Path) -> None:

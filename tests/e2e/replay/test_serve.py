@@ -15,8 +15,10 @@ import pytest
 from replay.report.container_monitor import READ_TIMEOUT_S
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.clients.compose import install_plugin
 from tests.support.commands.console import serving
-from tests.support.engine import Engine
+from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide
 from tests.support.images import image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
@@ -39,10 +41,8 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 
 @pytest.fixture(autouse=True)
-def forget_deployments(engine: Engine) -> Iterator[None]:
+def remove_snapshots(engine: Engine) -> Iterator[None]:
     yield
-    for name in engine.json("/deployments"):
-        engine.request("DELETE", f"/deployments/{name}")
     for row in engine.json("/snapshots"):
         engine.request("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
 
@@ -152,14 +152,14 @@ def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser
     assert engine.json("/volumes/orders")
 
 
-def deploy(engine: Engine, project: str, version: int, *more: str) -> str:
-    """Replace the container `app`, and wait until it has added its version to a volume that is marked for snapshots."""
+def deploy(engine: Engine, project: str, version: int) -> str:
+    """Replace the container `app`, and wait until it has added its version to a volume."""
     engine.request("DELETE", "/containers/app?force=1")
     labels = {"project": project, "service": "app", "container-number": "1", "oneoff": "False", "config-hash": version}
     options = [f"-lcom.docker.compose.{key}={value}" for key, value in labels.items()]
-    options += ["-lishmael.snapshot=/data", "-vdata:/data", f"-eVERSION={version}", "--stop-timeout=0"]
+    options += ["-vdata:/data", f"-eVERSION={version}", "--stop-timeout=0"]
     script = "grep -qs $VERSION /data/versions || echo $VERSION >> /data/versions; echo ready; exec sleep 1000"
-    container_id = engine.out("run", "-d", "--name=app", *options, *more, "busybox", "sh", "-c", script)
+    container_id = engine.out("run", "-d", "--name=app", *options, "busybox", "sh", "-c", script)
     engine.wait_for(lambda: "ready" in engine.out("logs", "app"), DEADLINE_S)
     return container_id
 
@@ -194,53 +194,68 @@ def test_the_removed_view_has_sizes_and_a_search_and_offers_no_undo_of_updates(
     assert last not in superseded
 
 
-def test_deployments_have_verdicts_changes_and_snapshots(engine: Engine, browser: Browser) -> None:
-    deploy(engine, "wiki", 1)
-    deploy(engine, "wiki", 2, "-e<i>\u202e=1")
-    with serving(engine) as url:
-        browser.open(f"{url}#/deployments", width=PHONE)
-        click_when_there(engine, browser, "#projects a[href*=wiki]")
-        wait_for_text(engine, browser, "#deployments", r"Deployment 1 \w+ rollback target .* Data volume data, as of")
-        assert browser.text("#projects [aria-current]") == "wiki"
-        assert r"app: environment (<i>\u202e, VERSION)" in browser.text("#deployment-list li")
-        deploy(engine, "wiki", 3, "--init")
-        engine.cli("exec", "app", "sh", "-c", "until killall sleep; do :; done", check=False)
-        wait_for_text(engine, browser, "#deployments", "Deployment 3 Failed current .* app has exited with code 143")
-        assert browser.run("document.querySelectorAll('#deployments button').length") == 0
-        assert browser.run("fetch('rollback?id=wiki&to=1', {method: 'POST'}).then((answer) => answer.status)") == 403
+FORUM = """
+name: forum
+services:
+  app:
+    image: busybox
+    pull_policy: never
+    container_name: app
+    init: true
+    command: sh -c 'grep -qs VERSION /data/versions || echo VERSION >> /data/versions; exec sleep 1000'
+    volumes: [data:/data]
+volumes:
+  data:
+"""
 
 
-def test_a_rollback_says_what_it_replaces_and_asks_first(engine: Engine, browser: Browser) -> None:
-    first, second = deploy(engine, "forum", 1), deploy(engine, "forum", 2)
+def test_the_upgrades_are_listed_and_a_rollback_asks_first(browser: Browser, tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
 
     def running() -> tuple[str, list[str]]:
         return engine.out("inspect", "-f{{.Id}}", "app"), engine.out("exec", "app", "cat", "/data/versions").split()
 
+    def release(version: str, *command: str) -> str:
+        file.write_text(FORUM.replace("VERSION", version))
+        engine.cli(*command or ("upgrade", f"--file={file}"))
+        engine.wait_for(lambda: version in engine.cli("exec", "app", "cat", "/data/versions", check=False).stdout)
+        return running()[0]
+
     def ask(label: str, plan: str) -> None:
-        click_when_there(engine, browser, f"[aria-label='{label}']:enabled")
+        click_when_there(engine, browser, f"[aria-label='{label} to before upgrade 1']:enabled")
         engine.wait_for(lambda: browser.run("document.querySelector('#plan').open"), 3 * DEADLINE_S)
         assert re.search(plan, browser.text("#plan"))
 
-    with serving(engine, "--control") as url:
-        browser.open(f"{url}#/deployments/forum", width=PHONE)
-        for key in ("Enter", "Escape"):
-            ask("Roll back with data to deployment 1", "replace app: .* replace all data in volume data with its state")
-            browser.press(key)
-        ask("Roll back to deployment 1", "keep their present data")
-        browser.click("#plan [value=no]")
-        assert running() == (second, ["1", "2"])
+    with running_engine("--deployment-observation=1") as engine:
+        install_plugin(engine)
+        install_cli_plugins(engine)
+        first, second = release("1", "compose", f"--file={file}", "up", "-d"), release("2")
+        with serving(engine) as url:
+            browser.open(f"{url}#/upgrades", width=PHONE)
+            listed = r"Upgrade 1 \w+ rollback target .* app: new settings Data volume forum_data, as of"
+            wait_for_text(engine, browser, "#upgrades", listed)
+            assert browser.run("document.querySelectorAll('#upgrades button').length") == 0
+            assert browser.run("fetch('rollback?id=forum&to=1', {method: 'POST'}).then((got) => got.status)") == 403
+        with serving(engine, "--control") as url:
+            browser.open(f"{url}#/upgrades/forum", width=PHONE)
+            for key in ("Enter", "Escape"):
+                ask("Roll back with data", "replace app by .* replace all data in volume forum_data with its state")
+                browser.press(key)
+            ask("Roll back", "keep their present data")
+            browser.click("#plan [value=no]")
+            assert running() == (second, ["1", "2"])
 
-        ask("Roll back with data to deployment 1", "replace all data")
-        browser.click("#plan [value=yes]")
-        wait_for_text(engine, browser, "#rollback-outcome", "Rolled forum back to deployment 1 .* snapshot @rollback-")
-        assert running() == (first, ["1"])
+            ask("Roll back with data", "replace all data")
+            third = release("3")
+            browser.click("#plan [value=yes]")
+            wait_for_text(engine, browser, "#rollback-outcome", "has changed since the rollback was planned")
+            assert running() == (third, ["1", "2", "3"])
 
-        ask("Roll back to deployment 2", "keep their present data")
-        assert engine.request("DELETE", "/deployments/forum")[0] == 200
-        browser.click("#plan [value=yes]")
-        wait_for_text(engine, browser, "#rollback-outcome", "no earlier deployment of forum matches 2")
-        assert running() == (first, ["1"])
-    assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
+            ask("Roll back with data", "replace all data")
+            browser.click("#plan [value=yes]")
+            wait_for_text(engine, browser, "#rollback-outcome", "forum was rolled back to before upgrade 1.*@rollback-")
+            assert running() == (first, ["1"])
+        assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
 
 
 def test_the_disk_view_shows_what_uses_the_space(engine: Engine, browser: Browser) -> None:
@@ -259,23 +274,6 @@ def test_the_disk_view_shows_what_uses_the_space(engine: Engine, browser: Browse
         engine.wait_for(lambda: engine.json("/undo")[0]["Objects"][0]["Size"] > 0, DEADLINE_S)
         browser.click("#measure")
         wait_for_text(engine, browser, "#disk", r"Kept for undo .* container writer 2\.\d+MB")
-
-
-def test_a_rollback_is_refused_if_an_update_came_while_its_plan_was_shown(engine: Engine, browser: Browser) -> None:
-    first, _ = deploy(engine, "mail", 1), deploy(engine, "mail", 2)
-    with serving(engine, "--control") as url:
-        browser.open(f"{url}#/deployments/mail", width=PHONE)
-        click_when_there(engine, browser, "[aria-label='Roll back with data to deployment 1']")
-        wait_for_text(engine, browser, "#plan", r"environment \(VERSION\)")
-        third = deploy(engine, "mail", 3, "-eHOTFIX=1")
-        browser.click("#plan [value=yes]")
-        wait_for_text(engine, browser, "body", "have changed since the plan was shown|Rolled mail back")
-        assert engine.out("inspect", "-f{{.Id}}", "app") == third
-        click_when_there(engine, browser, "[aria-label='Roll back with data to deployment 1']:enabled")
-        wait_for_text(engine, browser, "#plan", r"environment \(HOTFIX, VERSION\)")
-        browser.click("#plan [value=yes]")
-        wait_for_text(engine, browser, "#rollback-outcome", "Rolled mail back to deployment 1")
-    assert engine.out("inspect", "-f{{.Id}}", "app") == first
 
 
 def test_a_double_click_undoes_one_removal(engine: Engine, browser: Browser) -> None:
@@ -308,7 +306,7 @@ def test_a_refused_undo_is_seen_from_the_end_of_a_long_list(engine: Engine, brow
 def test_requests_do_not_pile_up_while_the_engine_hangs(engine: Engine, browser: Browser) -> None:
     hang = "window.asked = []; page.request = (path) => new Promise(() => asked.push(path))"
     with serving(engine) as url:
-        for tab, path in (("removed", "undo"), ("deployments", "deployments")):
+        for tab, path in (("removed", "undo"), ("upgrades", "upgrades")):
             browser.open(f"{url}#/{tab}")
             browser.run(f"{hang}; for (let poll = 0; poll < 10; poll++) page.setLive([])")
             assert browser.run("asked").count(path) <= 1

@@ -22,6 +22,7 @@ from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of
 from tests.support.security.own_ids import BASE, OWN, refusal, shell
 from tests.support.security.user_namespaces import copy_of_etc
+from tests.support.upgrade import one_service
 
 pytestmark = pytest.mark.root
 SIZE = 65536
@@ -217,11 +218,12 @@ def test_an_id_range_stays_allocated_until_the_container_is_removed(restartable:
 
 def test_a_rollback_gives_a_container_a_range_again(engine: Engine) -> None:
     """And it can read the private files of its volume."""
-    earlier_id = sleeper(engine, "app", *OWN, "-v", "data:/data", "--stop-timeout=0")
+    one_service.up(engine, "app", *OWN, "-v", "data:/data", "--stop-timeout=0", "busybox", "sleep", "1000")
+    earlier_id = host_user(engine, "app")
     engine.cli("exec", "app", "sh", "-c", "umask 077; echo mine > /data/note")
-    engine.cli("rm", "-f", "app")
-    assert sleeper(engine, "app", "--stop-timeout=0") == 0
-    engine.post("/deployments/app/rollback")
+    one_service.upgrade(engine, "app", "--stop-timeout=0", "busybox", "sleep", "1000")
+    assert host_user(engine, "app") == 0
+    engine.post("/upgrades/app/rollback")
     assert BASE <= host_user(engine, "app") != earlier_id
     assert engine.out("exec", "app", "cat", "/data/note") == "mine"
 

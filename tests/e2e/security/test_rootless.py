@@ -21,6 +21,7 @@ from tests.support.network.neighbour_host import standing_in
 from tests.support.processes import everybody
 from tests.support.rootless import FIRST_SUBORDINATE, USER, RootlessEngine
 from tests.support.servers.registry import tool
+from tests.support.upgrade import one_service
 
 pytestmark = pytest.mark.root
 HOST = "192.0.2.2"
@@ -309,12 +310,11 @@ def test_a_directory_of_the_hosts_root_does_not_stop_a_restore_halfway(
 
 def test_a_rollback_changes_nothing_if_a_hidden_program_has_its_port(own: RootlessEngine) -> None:
     """The engine sees the socket, but may not look into the process that has it."""
-    for ports in (("-p", "8090:80"), ()):
-        own.request("DELETE", "/containers/api?force=1")
-        own.cli("run", "-d", "--name", "api", "--stop-timeout", "0", *ports, *WEB)
+    one_service.up(own, "api", "--stop-timeout=0", "-p", "8090:80", *WEB)
+    one_service.upgrade(own, "api", "--stop-timeout=0", *WEB)
     before = own.json("/containers/api/json")
     with standing_in(own.name), socket.create_server(("", 8090)):
-        status, answer = own.request("POST", "/deployments/api/rollback")
+        status, answer = own.request("POST", "/upgrades/api/rollback")
     after = own.json("/containers/api/json")
     own.request("DELETE", "/containers/api?force=1")
     assert (status, after) == (409, before)

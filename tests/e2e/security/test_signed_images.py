@@ -34,6 +34,7 @@ from tests.support.images import (
 from tests.support.parts.registry_client import answer, serving
 from tests.support.servers.registry import TestRegistry
 from tests.support.servers.sigstore import running_sigstore
+from tests.support.upgrade import one_service
 
 pytestmark = pytest.mark.root
 OCI_MANIFEST, OCI_INDEX = "application/vnd.oci.image.manifest.v1+json", "application/vnd.oci.image.index.v1+json"
@@ -169,12 +170,10 @@ def test_compose_runs_only_the_signed_service(shop: Shop, engine: Engine, tmp_pa
     )
 
 
-def test_a_rollback_to_an_unsigned_image_changes_nothing(shop: Shop, engine: Engine, tmp_path: Path) -> None:
+def test_a_rollback_to_an_unsigned_image_changes_nothing(shop: Shop, engine: Engine) -> None:
     set_policy(engine, None)
-    compose = Project(engine, tmp_path, "rolled")
-    for path in ("unsigned", "web"):
-        service = {"image": shop.name(path), "network_mode": "none"}
-        compose.write(compose=json.dumps({"services": {"web": service}}))("up", "--detach")
+    for deploy, path in ((one_service.up, "unsigned"), (one_service.upgrade, "web")):
+        deploy(engine, "rolled", "--network=none", shop.name(path))
     shop.trust()
     before = engine.out("ps", "-aq")
     assert UNVERIFIED in refusal(engine, "rollback", "--dry-run", "rolled")
@@ -187,9 +186,10 @@ def test_a_rollback_to_a_mount_of_a_refused_or_removed_image_changes_nothing(sho
     set_policy(engine, None)
     mounted = shop.publish("assets", small("assets"))
     engine.cli("pull", mounted)
-    for mounts in (("--mount", f"type=image,source={mounted},target=/assets"), ()):
-        engine.request("DELETE", "/containers/site")
-        engine.cli("run", "--name", "site", "--network", "none", *mounts, shop.name("web"))
+    one_service.up(
+        engine, "site", "--network=none", f"--mount=type=image,source={mounted},target=/assets", shop.name("web")
+    )
+    one_service.upgrade(engine, "site", "--network=none", shop.name("web"))
     shop.trust()
     engine.cli("pull", shop.name("web"))
     before = engine.out("ps", "-aq")

@@ -15,6 +15,7 @@ from tests.support.engine import running_engine
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
+from tests.support.upgrade import one_service
 
 PASSWORD = "correct-horse-battery"
 
@@ -39,9 +40,9 @@ def test_an_image_comes_back_from_a_private_registry(tmp_path: Path) -> None:
         name = f"{registry.address}/app:1"
         login = ("login", "-u", "carol", "--password-stdin", registry.address)
         engine.cli(*login, data=PASSWORD)
-        for image in (name, "busybox", "busybox"):  # The image of the target would be kept.
-            engine.request("DELETE", "/containers/web?force=1")
-            engine.cli("run", "-d", "--name", "web", "--network", "none", "--stop-timeout=0", image, "sleep", "1000")
+        one_service.up(engine, "web", "--network=none", "--stop-timeout=0", name, "sleep", "1000")
+        for _ in range(2):  # The image from before the last upgrade would be kept.
+            one_service.upgrade(engine, "web", "--network=none", "--stop-timeout=0", "busybox", "sleep", "1000")
         engine.cli("rmi", name)
         engine.cli("logout", registry.address)
         error = engine.cli("undo", name, check=False).stderr
@@ -50,8 +51,8 @@ def test_an_image_comes_back_from_a_private_registry(tmp_path: Path) -> None:
         engine.cli(*login, data=PASSWORD)
         engine.cli("undo", name)
         engine.cli("rmi", name)
-        assert engine.post("/deployments/web/rollback?dry-run=1&to=1")["Registries"] == [registry.address]
-        engine.cli("rollback", "--detach", "--to=1", "web")
+        assert engine.post("/upgrades/web/rollback?dry-run=1&to=1")["Registries"] == [registry.address]
+        engine.cli("rollback", "--to=1", "web")
         assert engine.out("exec", "web", "cat", "/a") == "a"
         stored = b"".join(file.read_bytes() for file in (engine.log, *engine.data_root.glob("*.db*")))
         assert PASSWORD.encode() not in stored and base64.b64encode(f"carol:{PASSWORD}".encode()) not in stored

@@ -16,9 +16,11 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.undo.conftest import ANY_DISK, undo_flag
 from tests.sampling import sample_size
 from tests.support.clients import compose
-from tests.support.engine import Engine
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.engine import Engine, running_engine
 from tests.support.images import busybox_layer, image_of
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -29,7 +31,7 @@ Document = dict[str, Any]
 SEEDS = range(sample_size(2, long=60))
 SERVICES = ("db", "app", "worker", "proxy")
 """A service may refer to those before it."""
-LABEL = "ishmael.snapshot=on-replace"
+LABEL = "has-data=yes"
 SETTINGS: dict[str, tuple[Any, ...]] = {
     "image": ("busybox", "other"),
     "environment": (None, {"MODE": "a"}, {"MODE": "b", "EXTRA": "1"}),
@@ -91,7 +93,7 @@ def rendered(file: Document) -> str:
     """Return a valid Compose file: without settings that exclude each other, or that refer to a missing service."""
     services: Document = {}
     for name in filter(file["services"].__contains__, SERVICES):
-        service = {"image": "busybox", "command": "sleep 1000", "stop_signal": "SIGKILL"}
+        service = {"image": "busybox", "pull_policy": "never", "command": "sleep 1000", "stop_signal": "SIGKILL"}
         services[name] = service = service | {key: value for key, value in file["services"][name].items() if value}
         relation, other = service.pop("relation", ("", ""))
         if other in services and relation == "network_mode":
@@ -102,7 +104,7 @@ def rendered(file: Document) -> str:
             services[other].pop("scale", None)
             service[relation] = [other]
         if "scale" not in service and name == "proxy" and "network_mode" not in service:
-            service["ports"] = ["8080:80"]
+            service |= {"ports": ["8080:80"], "command": "httpd -f"}
     return json.dumps({**file, "services": services})
 
 
@@ -147,25 +149,26 @@ def observed(engine: Engine) -> Document:
     return result
 
 
-def check_rollback(engine: Engine, number: int, wanted: Document) -> None:
-    """Roll back to a deployment, with the data if `wanted` has any."""
-    has_data = any(container["data"] for container in wanted.values())
-    engine.post(f"/deployments/shop/rollback?to={number}&with-data={has_data:d}&detach=1")
-    assert observed(engine) == wanted
+@pytest.fixture(scope="module")
+def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    """An engine with the current Compose, because 2.26 does not replace a container whose volume was renamed."""
+    with running_engine(undo_flag(tmp_path_factory.mktemp("etc"), {**ANY_DISK})) as engine:
+        compose.install_current_plugin(engine)
+        install_cli_plugins(engine)
+        yield engine
 
 
 @pytest.fixture
 def project(engine: Engine, tmp_path: Path) -> Iterator[compose.Project]:
-    compose.install_plugin(engine)
     engine.request(
         "POST", "/images/load?quiet=1", image_of(busybox_layer(), Env=["A=1"]).docker_archive("other:latest")
     )
     yield compose.Project(engine, tmp_path)
-    engine.request("DELETE", "/deployments/shop")
+    engine.request("DELETE", "/upgrades/shop")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_rollback_restores_the_previous_state_and_a_second_one_the_update(
+def test_an_upgrade_does_what_compose_up_does_and_its_rollback_restores_the_previous_state(
     engine: Engine, project: compose.Project, seed: int
 ) -> None:
     chance = random.Random(seed)
@@ -174,26 +177,20 @@ def test_a_rollback_restores_the_previous_state_and_a_second_one_the_update(
     for edit in chance.choices(EDITS, k=chance.randint(1, 6)):
         edit(new, chance)
     new["services"][chance.choice(SERVICES[:2])]["environment"] = {"VERSION": "2"}
-    preparation = chance.choice(((), (), (), ("stop",), ("down",)))
-    if preparation == ("stop",):  # Compose 5 would write them into the old containers.
-        new["configs"] = old["configs"]
-    options = [option for option in ("--force-recreate", "--renew-anon-volumes") if chance.random() < 0.3]
-    has_data = chance.random() < 0.5
-    print(rendered(old), preparation, options, rendered(new), sep="\n")
+    print(rendered(old), rendered(new), sep="\n")
 
     project.write(compose=rendered(old))("up", "-d")
-    if has_data:
-        write_data(engine, "old")
+    write_data(engine, "old")
     before = observed(engine)
-    if preparation:
-        project(*preparation)
-    project.write(compose=rendered(new))("up", "-d", "--remove-orphans", *options)
-    if has_data:
-        write_data(engine, "new")
-    after = observed(engine)
+    report = project.write(compose=rendered(new)).upgrade("--remove-orphans", "--retry")
+    assert "is up to date" in project.upgrade()
+    engine.cli("rollback", *(["--with-data"] if "The snapshot covers" in report else []), "shop")
+    assert observed(engine) == before
 
-    check_rollback(engine, 1, before)
-    check_rollback(engine, 2, after)
+    project.upgrade("--remove-orphans", "--retry")
+    after = observed(engine)
+    project("up", "-d", "--remove-orphans")
+    assert observed(engine) == after
 
 
 @pytest.mark.parametrize("seed", SEEDS)

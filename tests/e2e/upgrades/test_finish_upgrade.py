@@ -145,7 +145,7 @@ def test_an_upgrade_under_load_loses_nothing_and_names_the_old_supervisor(old: E
 
 def test_the_command_asks_and_then_restarts_all_that_ran(old: Engine) -> None:
     engine = old
-    deploy(engine, "--label=ishmael.on-failed-update=rollback", *SLEEP)
+    deploy(engine, *SLEEP)
     run(engine, "sidecar", "--network", "container:plain", "--restart", "on-failure", *SLEEP)
     run(engine, "temporary", "--rm", *SLEEP)
     run(engine, "guest", "--network", "container:temporary", *SLEEP)
@@ -181,32 +181,15 @@ def test_the_command_asks_and_then_restarts_all_that_ran(old: Engine) -> None:
     assert engine.replay("verify").returncode == 0
 
 
-def test_the_restart_is_no_outage_and_no_update(old: Engine) -> None:
+def test_the_restart_raises_no_condition(old: Engine) -> None:
     engine = old
-    engine.flags += ("--deployment-observation=1", "--dependency-timeout=1", "--metrics-addr=127.0.0.1:9323")
+    engine.flags += ("--dependency-timeout=1", "--metrics-addr=127.0.0.1:9323")
     upgrade(engine)
     run(engine, "slow", "--stop-timeout=2", "busybox", "sleep", "10000")
-    deploy(engine, "--label=ishmael.on-failed-update=rollback", *SLEEP)
-    engine.wait_for(lambda: "good" in engine.request("GET", "/deployments/shop")[1].decode())
+    deploy(engine, *SLEEP)
     assert outcome(finish_upgrade(engine, "--force"))[0] == 0
     assert conditions(engine) == []
-    assert "has been down" not in engine.replay("export").stdout
-    assert len(engine.replay("log", "--json", "--name", "deployment.began", "shop").stdout.splitlines()) == 1
     assert "engine_daemon" in engine.in_namespace("curl", "-sS", "--noproxy", "*", "127.0.0.1:9323/metrics").stdout
-
-
-def test_an_update_that_fails_after_the_upgrade_of_the_engine_is_rolled_back(old: Engine) -> None:
-    engine = old
-    label = "--label=ishmael.on-failed-update=rollback"
-    run(engine, "app", *service("app"), label, *SLEEP)
-    first = engine.json("/containers/app/json")["Id"]
-    engine.cli("rm", "-f", "app")
-    run(engine, "app", *service("app"), label, "busybox", "sh", "-c", "until [ -e /fail ]; do sleep 0.1; done; exit 1")
-    upgrade(engine)
-    assert [each["Verdict"] for each in engine.json("/deployments/shop")] == ["untried", "untried"]
-    engine.touch_to_exit("app", "/fail")
-    engine.wait_for(lambda: "deployment.rolled_back" in engine.replay("log", "--json", "shop").stdout, timeout_s=60)
-    assert engine.json("/containers/app/json")["Id"] == first and "app" in pids(engine)
 
 
 def test_plugins_come_back_and_a_swarm_replaces_its_tasks(old: Engine) -> None:

@@ -173,13 +173,15 @@ def test_an_egress_list_holds_from_its_first_look_up(host: Host) -> None:
     assert host.engine.out("exec", "client", "wget", "-qO-", "example.org") == "hello"
 
 
-def test_a_project_goes_back_to_a_deployment_of_the_former_engine(host: Host) -> None:
+def test_a_project_of_the_former_engine_is_upgraded_and_rolled_back(host: Host) -> None:
     engine = host.engine
     sidecar = state(engine, "shop-sidecar-1", "Pid")
-    deploy(engine, host.project, 3)
-    assert (versions(engine), state(engine, "shop-sidecar-1", "Pid")) == (["1", "2", "3"] * 2, sidecar)
-    engine.cli("rollback", "--to", "1", "--with-data", "--force", "shop")
-    assert versions(engine) == ["1", "1"] * 2
+    (host.project / "compose.yaml").write_text(PROJECT.replace("VERSION", "3"))
+    engine.cli("upgrade", "--project-directory", str(host.project))
+    engine.wait_for(lambda: versions(engine) == ["1", "2", "3"] * 2)
+    assert state(engine, "shop-sidecar-1", "Pid") == sidecar
+    engine.cli("rollback", "--with-data", "shop")
+    engine.wait_for(lambda: versions(engine) == ["1", "2", "2"] * 2)
 
 
 def test_a_snapshot_of_the_former_engine_is_restored(host: Host) -> None:

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.audit import TRASH, settled_without_leaks
-from tests.support.clients import compose
 from tests.support.commands.volumes import COUNTING, data_of, plugins, refusal
 from tests.support.engine import Engine
 from tests.support.trees import describe_tree
@@ -26,16 +25,6 @@ while :; do
   rm dir; ln -s ../../outside dir; rm dir; mv moved dir; rm -rf file fifo dir moved
   mv ../config ../real; ln -s $OUTSIDE ../config; rm ../config; mv ../real ../config
 done 2>/dev/null
-"""
-
-COMPOSE = """
-services:
-  app:
-    image: busybox
-    stop_signal: SIGKILL
-    command: sleep 1000
-    volumes: ["{source}:/data"]
-    labels: [ishmael.snapshot=/data]
 """
 
 
@@ -75,7 +64,7 @@ def test_unsupported_folder_snapshots_are_refused(engine: Engine, config: Path) 
     engine.cli("create", "-v", f"{config}:/config:ro", "-v", "/etc:/host", "busybox")
     assert "no container mounts it writable" in refusal(engine, "POST", "/snapshots/create?of=bound")
     assert "system directory" in refusal(engine, "POST", "/snapshots/create?of=/etc")
-    engine.cli("create", "--name", "user", "-v", "bound:/config", "-l", "ishmael.snapshot=all", "busybox")
+    engine.cli("create", "--name", "user", "-v", "bound:/config", "busybox")
     assert "only if it is named" in refusal(engine, "POST", "/snapshots/create?of=user")
     assert engine.out("snapshot", "create", "--name", "one", "bound") == f"{config}@one"
     assert "as in ./config" in refusal(engine, "POST", "/snapshots/create?of=config")
@@ -96,44 +85,6 @@ def test_unsupported_folder_snapshots_are_refused(engine: Engine, config: Path) 
     assert "unpack `docker snapshot export`" in refusal(engine, "POST", restore)
     assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
     settled_without_leaks(engine, besides=TRASH)
-
-
-@pytest.mark.slow
-def test_a_snapshot_label_on_an_unsuitable_path_is_refused_while_the_old_version_runs(
-    engine: Engine, config: Path
-) -> None:
-    (config.parent / "file").touch()
-    (config.parent / "link").symlink_to(config)
-    compose.install_plugin(engine)
-    project = compose.Project(engine, config.parent)
-    project.write(compose=COMPOSE.format(source="./missing"))("up", "-d")
-    running = project("ps", "-q")
-    for source, reason in (
-        ("./file", "it is not a directory"),
-        ("./link", f"if you mean {config}, use that path"),
-        ("./link/missing", f"if you mean {config}/missing, use that path"),
-        ("/etc/ssl", "it is a system directory"),
-    ):
-        error = project.write(compose=COMPOSE.format(source=source)).run("up", "-d").stderr
-        assert project("ps", "-q") == project("ps", "-aq") == running
-        assert reason in error and "the label ishmael.snapshot" in error
-    project("down")
-
-
-@pytest.mark.slow
-def test_a_rollback_brings_back_a_service_whose_update_got_no_snapshot(engine: Engine, config: Path) -> None:
-    compose.install_plugin(engine)
-    project = compose.Project(engine, config.parent, "unsaved")
-    project.write(compose=COMPOSE.format(source="./config"))("up", "-d")
-    old = project("ps", "-q")
-    project("create", "--force-recreate")
-    config.rename(config.with_name("moved"))
-    config.symlink_to("moved")
-    assert "cannot take a snapshot before the update" in project.run("up", "-d").stderr
-    assert project("ps", "-q") == ""
-    engine.cli("rollback", "--detach", "unsaved")
-    engine.wait_for(lambda: project("ps", "-q") == old)
-    project("down")
 
 
 @pytest.mark.slow
@@ -209,16 +160,3 @@ def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, 
     for directory, _, names in os.walk(snapshots):
         for path in (Path(directory, name) for name in names):
             assert not stat.S_ISREG(path.lstat().st_mode) or b"host's secret" not in path.read_bytes()
-
-
-def test_a_marked_folder_that_is_missing_at_an_update_is_named(engine: Engine, tmp_path: Path) -> None:
-    folder = tmp_path / "gone"
-    options = ("-d", "--name", "wiki", "-l", "ishmael.snapshot=/config", "-v", f"{folder}:/config", "busybox")
-    engine.cli("run", *options, "sleep", "1000")
-    engine.cli("rm", "-f", "wiki")
-    folder.rmdir()
-    engine.cli("run", *options, "sleep", "1000")
-    reason = f"{folder} was missing or could not have snapshots"
-    assert reason in refusal(engine, "POST", "/deployments/wiki/rollback?with-data=1")
-    assert reason in engine.cli("why", "deployment:container/wiki", check=False).stdout
-    engine.cli("rm", "-f", "wiki")

@@ -68,7 +68,7 @@ def test_bad_requests_change_nothing(engine: Engine) -> None:
         ("POST", "/snapshots/create?of=db&name=../x", None, "invalid name"),
         ("POST", "/snapshots/create?of=nothing", None, "no such volume or container: nothing"),
         ("POST", "/snapshots/create?of=memory", None, "its data is on a device"),
-        ("POST", "/volumes/create", {"Labels": {"ishmael.snapshot": "true"}}, 'use "on-replace"'),
+        ("POST", "/volumes/create", {"Labels": {"ishmael.snapshot": "true"}}, "it is for services"),
         ("POST", "/snapshots/create", None, "specify a volume"),
         ("POST", "/snapshots/restore?snapshot=db@two", None, "no such snapshot: db@two"),
         ("POST", "/snapshots/restore?snapshot=db@one&snapshot=@one", None, "one snapshot for each volume"),

@@ -49,9 +49,6 @@ class SimulatedHost:
     def free_descriptors(self) -> int:
         return 1 << 20
 
-    def has_process(self, pid: int) -> bool:
-        return True
-
     def has_room(self, path: str) -> bool:
         return True
 

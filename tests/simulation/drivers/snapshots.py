@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder
-from engine.drivers.interfaces.snapshots import Freeze, Progress, StopWriters, TreeCopy
+from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
 
@@ -72,9 +72,17 @@ class SimulatedSnapshotFiles(Part):
             return Folder(path, identity)
         raise DriverError("cannot open folder", "no such file or directory", kind=ErrorKind.NOT_FOUND)
 
-    async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
-        sizes = self.machine.file_bytes
-        return await self.perform("measure data", lambda: {data: sizes.get(data.name, 0) for data in sources})
+    async def kind_of(self, path: str) -> PathKind:
+        if path in self.machine.single_files:
+            return PathKind.FILE
+        return PathKind.FOLDER if self.machine.folder_identities.get(path, "1") else PathKind.MISSING
+
+    async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
+        sizes = {data: self.machine.file_bytes.get(data.name, 0) for data in sources}
+        return await self.perform("measure data", lambda: {data: CopySize(size, size) for data, size in sizes.items()})
+
+    async def free_bytes(self) -> int:
+        return self.machine.snapshot_room_bytes
 
     async def is_file(self, path: str) -> bool:
         return False
@@ -86,7 +94,7 @@ class SimulatedSnapshotFiles(Part):
         return sorted(self.machine.snapshots)
 
     async def remote_type(self, data: Data) -> str:
-        return ""
+        return "nfs" if data.name in self.machine.shares else ""
 
     async def is_empty(self, data: Data) -> bool:
         raise NotImplementedError("only data on a share is asked for")

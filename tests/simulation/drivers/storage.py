@@ -291,6 +291,16 @@ class SimulatedDisks:
 
 
 class SimulatedProcessTable(Part):
+    async def signal_behind_shell(self, first_pid: int, pids: Sequence[int], signal: int) -> None:
+        """No simulated process is a shell."""
+
+    async def listening_ports(self, pids: Sequence[int]) -> frozenset[int]:
+        processes = filter(None, map(self.machine.processes.get, pids))
+        now = trio.current_time()
+        return frozenset(
+            port for each in processes for port, wait_s in each.ports.items() if now >= each.began + wait_s
+        )
+
     async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
         return min((path for path in self.machine.open_files if path.startswith(f"{folder}/")), default="")
 

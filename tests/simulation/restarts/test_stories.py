@@ -17,7 +17,7 @@ from engine.lib.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
 from engine.reactors.container.files.storage import ContainerStorage
 from tests.simulation.drivers.runtime import SimulatedRuntime
-from tests.simulation.explanations import listed_failures, project_changes
+from tests.simulation.explanations import listed_failures
 from tests.simulation.machine import Behaviour
 from tests.support.stories.engine import World, play
 from tests.support.stories.restarts import HEALTHY, Site, tell
@@ -325,46 +325,6 @@ def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -
         await trio.sleep(8)
         assert site.world.state("app").restart_count == (0 if recovers else 1)
         assert "start order" not in site.why("app")
-
-    tell(story)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("trouble", ["stopped", "unhealthy", "waits after a boot"])
-def test_a_rollback_starts_a_dependency_and_names_an_unchanged_one_that_is_not_healthy(tell: Any, trouble: str) -> None:
-    async def story(site: Site) -> None:
-        await site.run("store")
-        await site.run("db", f"store:{HEALTHY}")
-        await site.run("app", f"db:{HEALTHY}")
-        await site.world.ask("DELETE", "/containers/app?force=1", status=204)
-        await site.run("app", f"db:{HEALTHY}", labels={"com.docker.compose.config-hash": "2"})
-        await trio.sleep(5)
-        newer = site.world.state("app").container_id
-        if trouble == "stopped":
-            await site.world.ask("POST", "/containers/db/stop", status=204)
-        elif trouble == "unhealthy":
-            site.failing.add("db")
-        else:
-            site.failing.add("store")
-            await site.reboot()
-        await trio.sleep(5)
-        done = await site.world.ask("POST", "/deployments/site/rollback", status=200)
-        assert {warning.split()[0] for warning in done.json["Warnings"] if "unhealthy" in warning} == site.failing
-        assert site.world.state("app").container_id != newer
-        assert site.status("db", "app") == {Status.RUNNING}
-
-    tell(story)
-
-
-def test_why_does_not_say_that_an_update_of_one_service_replaces_the_others(tell: Any) -> None:
-    async def story(site: Site) -> None:
-        await site.run("db")
-        await site.run("app", f"db:{HEALTHY}")
-        await site.world.ask("DELETE", "/containers/app?force=1", status=204)
-        await site.run("app", f"db:{HEALTHY}", labels={"com.docker.compose.config-hash": "2"})
-        await site.reboot()
-        await trio.sleep(5)
-        assert project_changes(site.world, "site") == ["deployment 1 began (root)", "deployment 2 began (root)"]
 
     tell(story)
 

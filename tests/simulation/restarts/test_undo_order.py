@@ -1,4 +1,4 @@
-"""The starts of an undo and of a rollback follow `depends_on`, in virtual time."""
+"""The starts of an undo follow `depends_on`, in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.simulation.machine import Behaviour
 from tests.support.stories.restarts import HEALTHY, Site, tell
 
 __all__ = ["tell"]
-CHANGED = {"com.docker.compose.config-hash": "2"}
 
 
 async def remove(site: Site, *names: str) -> None:
@@ -121,19 +120,15 @@ def test_the_next_engine_continues_the_wait_of_an_undo(tell: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["/undo/restore", "/deployments/site/rollback"])
-def test_a_shutdown_leaves_the_wait_to_the_next_engine(tell: Any, path: str) -> None:
-    """That the shutdown stops the dependency neither starts the container, nor fails the rollback."""
+def test_a_shutdown_leaves_the_wait_to_the_next_engine(tell: Any) -> None:
+    """That the shutdown stops the dependency does not start the container."""
 
     async def story(site: Site) -> None:
         await site.run("db", interval_s=30)
         await site.run("app", f"db:{HEALTHY}", policy="no")
         await remove(site, "app", "db")
-        if "rollback" in path:
-            await site.run("db", labels=CHANGED)
-            await site.run("app", labels=CHANGED)
         with trio.move_on_after(20):
-            await site.world.ask("POST", path)
+            await site.world.ask("POST", "/undo/restore")
         runs = site.world.state("app").run
         await site.world.lives.engine.stop_containers()
         await trio.sleep(5)
@@ -141,41 +136,5 @@ def test_a_shutdown_leaves_the_wait_to_the_next_engine(tell: Any, path: str) -> 
         await site.reboot()
         await trio.sleep(40)
         assert site.status("db", "app") == {Status.RUNNING}
-
-    tell(story)
-
-
-def test_a_rollback_does_not_wait_for_ever(tell: Any) -> None:
-    async def story(site: Site) -> None:
-        await site.run("job", policy="no")
-        await site.run("app", "job:service_completed_successfully")
-        await remove(site, "app")
-        await site.run("app", labels=CHANGED)
-        with trio.fail_after(310):
-            answer = await site.world.ask("POST", "/deployments/site/rollback", status=500)
-        assert "cannot start app: it needs job, which has not completed after 300 seconds" in answer.json["message"]
-
-    tell(story)
-
-
-def test_a_rollback_starts_the_containers_that_ran_in_the_target_deployment(tell: Any) -> None:
-    """Also if the user has stopped the update. Neither a completed job nor a service that was stopped before."""
-
-    async def story(site: Site) -> None:
-        await site.run("alone")
-        await site.world.ask("POST", "/containers/alone/stop", status=204)
-        for labels in (None, CHANGED):
-            await trio.sleep(10)
-            if labels:
-                await remove(site, "app", "job", "db")
-            await site.run("db", labels=labels)
-            await site.run("job", f"db:{HEALTHY}", policy="no", behaviour=Behaviour(after_s=0.1), labels=labels)
-            await site.run("app", f"db:{HEALTHY}", labels=labels)
-        for name in ("app", "db"):
-            await site.world.ask("POST", f"/containers/{name}/stop", status=204)
-        answer = await site.world.ask("POST", "/deployments/site/rollback", status=200)
-        assert "alone is left stopped, as it was in that deployment" in answer.json["Warnings"]
-        assert (site.status("db", "app"), site.status("job", "alone")) == ({Status.RUNNING}, {Status.EXITED})
-        assert site.world.state("job").run == 1
 
     tell(story)

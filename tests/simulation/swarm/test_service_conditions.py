@@ -72,13 +72,6 @@ async def test_finished_periodic_and_drained_tasks_are_not_missing(swarm: Swarm)
     assert await watch(manager, 40) == {}
 
 
-@given(1)
-async def test_the_label_for_failed_updates_of_projects_is_refused(swarm: Swarm) -> None:
-    container = {"Image": "busybox", "Labels": {"ishmael.on-failed-update": "rollback"}}
-    answer = await swarm.hosts[0].ask("POST", "/services/create", {"TaskTemplate": {"ContainerSpec": container}})
-    assert answer.status == 400 and "--update-failure-action" in answer.json["message"]
-
-
 @given(1, 1)
 async def test_a_global_service_whose_only_node_is_down_lacks_a_replica(swarm: Swarm) -> None:
     manager, worker = swarm.hosts

@@ -23,9 +23,8 @@ from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import MEMORY
 from tests.simulation.space import KEEP_FREE_BYTES, leave_free
-from tests.simulation.undo.shop import Shop
+from tests.simulation.upgrade.compose import Compose, Service, changed
 from tests.support.images import layer_of
-from tests.support.rollback.machine import ComposeFile
 from tests.support.stories.engine import World, play
 from tests.support.stories.restarts import HEALTHY, Site
 
@@ -98,13 +97,14 @@ class Races:
 
     async def rollback(self) -> None:
         """A rollback that has begun finds all that it needs."""
-        shop = Shop(self._world)
-        await shop.up(ComposeFile(), recreate=True)
-        await trio.sleep(SETTLE_S)
-        await shop.up(ComposeFile(2), recreate=True)
+        compose = Compose(self._world.lives)
+        file = {"db": Service(mounts=("shop_data:/data",)), "app": Service(depends_on={"db": "service_started"})}
+        await compose.up(file)
+        old_id = self._world.state("shop-app-1").container_id
+        assert (await compose.upgrade(changed(file, "app"))).exit_code == 0
         async with self._deleting(NETWORKS, VOLUMES, ALL_IMAGES):
-            await self._ask("POST", "/deployments/shop/rollback", status=200)
-        assert "VERSION=2" not in (await self._ask("GET", "/containers/shop-app-1/json")).json["Config"]["Env"]
+            await self._ask("POST", "/upgrades/shop/rollback", status=200)
+        assert self._world.state("shop-app-1").container_id == old_id
         await self._expect_running(["shop-db-1", "shop-app-1"])
 
     async def tag(self) -> None:

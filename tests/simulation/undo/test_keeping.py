@@ -10,12 +10,10 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from engine.aggregates.decider import Cause
-from engine.aggregates.kept import KeptState
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJECT_LABEL, SERVICE_LABEL
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE
-from tests.simulation.machine import Behaviour
+from tests.simulation.upgrade.compose import Compose, Service
 from tests.support.images import layer_of
 from tests.support.stories.engine import World, play
 
@@ -86,44 +84,13 @@ def test_a_volume_whose_removal_fails_keeps_its_folder(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_an_update_does_not_scan_all_kept_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A CI machine has a thousand kept containers, and many of them had the same name."""
-    seen: set[int] = set()
-
-    def counted(record: KeptState, name: str) -> object:
-        seen.add(id(record))
-        return object.__getattribute__(record, name)
-
-    async def story(world: World) -> None:
-        await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
-        for name in ("job", "other") * 5:
-            await world.create(name, NetworkMode="front")
-            await world.ask("POST", f"/containers/{name}/start", status=204)
-            await world.ask("DELETE", f"/containers/{name}?force=1", status=204)
-        await world.create("job", NetworkMode="front", PidsLimit=7)
-        await trio.sleep(10)
-        assert world.lives.engine is not None
-        history = world.lives.engine._reactors.deployments
-        with monkeypatch.context() as patch:
-            patch.setattr(KeptState, "__getattribute__", counted)
-            await history.before_start(world.state("job"), Cause(actor="ci", correlation=""))
-        assert len(seen) == 1
-        assert (await world.ask("GET", "/deployments/job", status=200)).json[-1]["Number"] == 6
-
-    play(tmp_path, story)
-
-
 def test_a_prune_keeps_only_layers_that_no_registry_has(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for name in ("removed", "deployed", "pruned"):
             await world.ask("POST", f"/images/create?fromImage={REGISTRY}/{name}:1", status=200)
-        for image in (f"{REGISTRY}/deployed:1", IMAGE):
-            await world.ask("DELETE", "/containers/web?force=1")
-            await world.ask(
-                "POST", "/containers/create?name=web", {"Image": image, "Cmd": Behaviour().words}, status=201
-            )
-            await world.ask("POST", "/containers/web/start", status=204)
-            await trio.sleep(100)
+        compose = Compose(world.lives)
+        await compose.up({"web": Service(image=f"{REGISTRY}/deployed:1")})
+        await compose.upgrade({"web": Service()})
         await world.ask("POST", "/build?t=built", layer_of({"Dockerfile": b"FROM scratch\nCOPY . /\n"}), status=200)
         await world.ask("DELETE", f"/images/{REGISTRY}/removed:1", status=200)
         await world.ask("POST", "/images/prune?filters=" + quote('{"dangling":["false"]}'), status=200)

@@ -16,10 +16,10 @@ from tests.sampling import sample_size
 from tests.simulation.checkers import world_of
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
-from tests.simulation.undo.shop import Shop
+from tests.simulation.upgrade.compose import changed
+from tests.simulation.upgrade.shop import CRASH, DAMAGED, FOLDER, VOLUME, WAITS, Shop, shop_file
 from tests.support.audit import unsettled
 from tests.support.images import layer_of
-from tests.support.rollback.machine import ComposeFile
 from tests.support.stories.engine import World, play
 
 Request = tuple[str, Any]
@@ -42,7 +42,7 @@ def plain(*requests: str) -> list[Request]:
 CREATE: list[Request] = [("POST /containers/create?name=web", WEB), *plain("POST /containers/web/start")]
 REMOVE = plain("DELETE /containers/web?force=1", "DELETE /volumes/pages")
 FORGET = plain("POST /undo/forget?all=1")
-ROLLBACK = plain("POST /deployments/shop/rollback?with-data=1")
+ROLLBACK = plain("POST /upgrades/shop/rollback?with-data=1")
 HISTORIES: dict[str, Sequence[Request]] = {
     "container": [
         *CREATE,
@@ -71,6 +71,7 @@ HISTORIES: dict[str, Sequence[Request]] = {
     ],
     "rollback of a volume": ROLLBACK,
     "rollback of a folder": ROLLBACK,
+    "failed upgrade": [],
 }
 
 
@@ -111,7 +112,7 @@ async def check_end(world: World, fault: LastingFault) -> None:
     assert world.lives.engine is not None
     store = world.lives.engine.store
     await trio.sleep(STUCK_AFTER_S + 5)
-    assert not any(history.rollback for history in store.views.deployments), "the project is still locked"
+    assert not store.views.upgrades.locked, "the project is still locked"
     if unfinished := unsettled(world_of(world.lives.disk / "events.db")) or store.views.snapshots.stuck():
         health = await world.ask("GET", "/health")
         assert health.status != 200 and b"lasting fault" in health.body, (unfinished, health)
@@ -130,18 +131,22 @@ async def check_end(world: World, fault: LastingFault) -> None:
 def run(folder: Path, history: str, fault: LastingFault) -> None:
     async def story(world: World) -> None:
         await world.ask("GET", "/_ping")
+        shop, file = Shop(world), shop_file(FOLDER if history.endswith("folder") else VOLUME)
+        if history.startswith(("rollback", "failed upgrade")):
+            await shop.install(file)
         if history.startswith("rollback"):
-            shop = Shop(world, has_folder=history.endswith("folder"))
-            await shop.up(ComposeFile())
-            await trio.sleep(60)
-            await shop.up(ComposeFile(2, "damage"))
+            await shop.upgrade(changed(file, "app", writes=DAMAGED))
         fault.install(world)
+        if history == "failed upgrade":
+            with trio.move_on_after(2 * ANSWER_S) as limit:
+                await shop.upgrade(changed(file, "app", writes=DAMAGED, behaviour=CRASH))
+            assert not limit.cancelled_caught, "the upgrade has not ended"
         await send(world, HISTORIES[history], must_succeed=not fault.verb)
         if fault.verb:
             await check_end(world, fault)
 
     folder.mkdir()
-    play(folder, story)
+    play(folder, story, **WAITS)
 
 
 @pytest.mark.parametrize(

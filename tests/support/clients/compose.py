@@ -81,6 +81,13 @@ class Project:
                 process.send_signal(signal.SIGINT)
             process.communicate(timeout=COMMAND_S)
 
+    def upgrade(self, *options: str, exit_code: int = 0) -> str:
+        """Run `docker upgrade`, and return its standard output."""
+        words = ("upgrade", "--project-directory", str(self.folder), "-p", self.name, *options)
+        done = self.engine.cli(*words, check=False, timeout_s=2 * COMMAND_S)
+        assert done.returncode == exit_code, f"docker upgrade: {done.stdout}{done.stderr}"
+        return done.stdout
+
     def _words(self, arguments: tuple[str, ...]) -> list[str]:
         return ["compose", "--project-directory", str(self.folder), "-p", self.name, "--ansi", "never", *arguments]
 

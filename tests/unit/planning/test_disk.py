@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member
 from engine.aggregates.image.image import FAILED_STEP, BaseImage, ImageLayer, ImageState, ImageStatus
 from engine.aggregates.image.manifest import RecordIndex
 from engine.aggregates.kept import ObjectKind
@@ -18,6 +18,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, I
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.target import Entry, StoredIndex, image_alone
+from engine.aggregates.values.upgrade import Member
 from engine.config.disk import DiskConfig
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles, RotatedFile
 from engine.operations.disk.watch import interval_s
@@ -28,6 +29,7 @@ from engine.planning.prune import ImagePrune
 from engine.projections.image_uses import ImageUse
 from engine.projections.views import Views
 from tests.support.parts.views import claims_of, views
+from tests.unit.planning.data.objects import history, put, upgrade
 
 __all__ = ["views"]  # fixtures
 
@@ -81,9 +83,7 @@ def test_an_image_that_is_still_needed_is_not_collected(views: Views) -> None:
     container = ContainerState(container_id=ContainerID("web"), status=Status.EXITED, image_id=ImageID("arm64"))
     views.containers.settle("container:web", container)
     member = Member(container_id=ContainerID("old"), name="old", role="old", images=(ImageID("deployed"),))
-    deployment = Deployment(number=1, lineage=(1,), members=(member,), began_at=0)
-    history = HistoryState(scope="shop", status=HistoryStatus.DEPLOYED, deployments=(deployment,))
-    views.deployments.settle("deployment:shop", history)
+    put(views, history(replace(upgrade(1), members=(member,))))
     assert collectable(views) == ["unused"]
 
 

@@ -161,17 +161,15 @@ def test_failures_before_the_part_that_is_reported_are_left_out() -> None:
     assert told(incident, first) == ["web failed at 03:01:11 UTC: its own program ended with exit code 2."]
 
 
-@pytest.mark.parametrize(("kind", "times"), [("rollback", 1), ("disk", 2)])
-def test_a_recurring_condition_is_a_new_failure_unless_it_is_about_the_same_update(kind: str, times: int) -> None:
-    """The condition of an update is cleared by `docker compose down`, and raised again by `docker undo`."""
+def test_a_recurring_condition_is_a_new_failure() -> None:
     incident = Incident()
-    condition = Condition(kind=kind, subject="shop/2", cause="it has failed", remedy="Repair it.")
+    condition = Condition(kind="upgrade", subject="shop", cause="it has failed", remedy="Repair it.")
     for conditions in ((condition,), (), (condition,)):
         incident.memory.execute(ReportConditions(conditions=conditions))
         incident.wait(10)
     log = MemoryLog(incident.memory.log)
     texts = [failure.text for failure in condition_failures(log, 1, log.head)]
-    assert len(texts) == times
+    assert len(texts) == 2
     assert texts[-1] == "It has failed. This has not ended. Repair it."
 
 

@@ -14,8 +14,12 @@ SERVICE_LABEL = COMPOSE + "service"
 NETWORK_LABEL = COMPOSE + "network"
 NUMBER_LABEL = COMPOSE + "container-number"
 CONFIG_HASH_LABEL = COMPOSE + "config-hash"
+CONFIG_FILES_LABEL = COMPOSE + "project.config_files"
 DEPENDS_ON_LABEL = COMPOSE + "depends_on"
 HOOK_LABEL = COMPOSE + "hook"
+ONE_OFF_LABEL = COMPOSE + "oneoff"
+ROLE_LABELS = (CONFIG_HASH_LABEL, ONE_OFF_LABEL, HOOK_LABEL)
+"""Without one of these, a container belongs to no project, whatever its other labels say."""
 DEPENDS_ON_MAX = 256
 RECREATE = "`docker compose up -d --force-recreate`"
 """The command to advise. A plain `up` may replace nothing, and after `down` or `rm` anonymous volumes start empty."""
@@ -26,12 +30,12 @@ _PROJECT_LENGTH_MAX = 255
 
 def is_one_off(labels: Mapping[str, str] | None) -> bool:
     """Return whether Compose has created the container for one command: that of `compose run`, or of a hook."""
-    return labels is not None and (labels.get(COMPOSE + "oneoff") == "True" or HOOK_LABEL in labels)
+    return labels is not None and (labels.get(ONE_OFF_LABEL) == "True" or is_hook(labels))
 
 
-def hooked_service(labels: Mapping[str, str] | None) -> str:
-    """Return `project/service` for the container of a `pre_start` hook, or "" for any other container."""
-    return f"{labels.get(PROJECT_LABEL)}/{labels.get(SERVICE_LABEL)}" if labels and HOOK_LABEL in labels else ""
+def is_hook(labels: Mapping[str, str] | None) -> bool:
+    """Return whether Compose has created the container for a `pre_start` hook."""
+    return labels is not None and HOOK_LABEL in labels
 
 
 def project_of(labels: Mapping[str, str] | None) -> str:
@@ -50,20 +54,25 @@ def _is_project_name(text: str) -> bool:
 
 
 def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
-    """Return a container's deployment scope: `project/NAME` for a Compose service, otherwise `container/NAME`."""
+    """Return `project/NAME` for a container of a Compose service, and `container/NAME` for any other."""
     project = project_of(labels)
     return f"project/{project}" if project else f"container/{name}"
 
 
-def one_off_scope(labels: Mapping[str, str] | None) -> str:
-    """Return `project/NAME` for a container of `compose run` or of a hook, or "" for any other container."""
-    return f"project/{labels.get(PROJECT_LABEL)}" if labels and is_one_off(labels) else ""
+def owning_project(labels: Mapping[str, str] | None) -> str:
+    """Like `project_of`, but also for a container of `compose run` or of a hook."""
+    return labels.get(PROJECT_LABEL, "") if labels and is_one_off(labels) else project_of(labels)
+
+
+def service_name(labels: Mapping[str, str] | None) -> str:
+    """Return the name that a container's service has in the Compose file, or ""."""
+    return (labels or {}).get(SERVICE_LABEL, "")[:255]
 
 
 def service_of(labels: Mapping[str, str] | None) -> str:
     """Return `project/service` for a service's container, or "" for any other container."""
     project = project_of(labels)
-    return f"{project}/{labels.get(SERVICE_LABEL, '')[:255]}" if labels and project else ""
+    return f"{project}/{service_name(labels)}" if project else ""
 
 
 def replica_of(labels: Mapping[str, str] | None) -> str:

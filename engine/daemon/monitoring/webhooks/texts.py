@@ -32,8 +32,8 @@ logger = logging.getLogger("ishmael.webhooks")
 LASTING_NS = 60 * SECOND_NS
 SUMMARY_TEXTS_MAX = 8
 SUMMARY_LINE_LENGTH_MAX = 450
-_OF_UPDATES = ("rollback", "upgrade")
-"""The conditions that the text of an update has told already."""
+_OF_UPGRADES = "upgrade"
+"""The condition that the message of an upgrade has told already."""
 
 
 class TextDelivery:
@@ -122,9 +122,9 @@ class TextDelivery:
             return None
         if message.action == "condition_cleared":
             has_lasted = message.time_ns - int(details["since"]) >= LASTING_NS
-            is_told = kind == "rollback" and is_error if kind in _OF_UPDATES else has_lasted
+            is_told = is_error if kind == _OF_UPGRADES else has_lasted
             return Text((f"This {details['severity']} has ended: {cause.partition('. ')[0]}.",)) if is_told else None
-        if kind in _OF_UPDATES:
+        if kind == _OF_UPGRADES:
             return None
         since = int(details["since"])
         await trio.sleep(min(max(since + LASTING_NS - self._store.clock.now_ns(), 0), LASTING_NS) / SECOND_NS)

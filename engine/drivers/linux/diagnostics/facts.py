@@ -125,13 +125,6 @@ class LinuxHost:
         except OSError:  # Listing needs a descriptor too.
             return 0
 
-    def has_process(self, pid: int) -> bool:
-        try:
-            os.getsid(pid)  # Unlike /proc and signals, this also works for the processes of other users.
-        except ProcessLookupError:
-            return False
-        return True
-
     def has_room(self, path: str) -> bool:
         usage = os.statvfs(path)
         has_space = usage.f_blocks == 0 or usage.f_bavail * usage.f_frsize >= ROOM_BYTES  # 0: it has no limit

@@ -12,13 +12,13 @@ import stat
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
 import trio
 
 from engine.drivers.interfaces.host import PortUser
-from engine.drivers.linux.host import listing
+from engine.drivers.linux.host import listing, shells
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
@@ -30,6 +30,10 @@ LISTINGS_MAX = 4
 OUTPUT_BYTES_MAX = 16 << 20
 """A container chooses the number of its processes, and their command lines."""
 PORT_TIMEOUT_S = 2.0
+_TCP_LISTEN = "0A"
+_LISTENERS_MAX = 1 << 17
+_NAMESPACE_PROBES_MAX = 3
+"""One process shows all sockets of its namespace, unless it has just ended."""
 _COMMON_FDINFO_LINES = 4
 """Every descriptor has `pos`, `flags`, `mnt_id` and `ino`."""
 _USER = regexp.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
@@ -57,6 +61,15 @@ class ProcessTable:
                     return PortUser(address=f"{host}:{port}", program=printable(program))
         return None
 
+    async def listening_ports(self, pids: Sequence[int]) -> frozenset[int]:
+        try:
+            return await trio.to_thread.run_sync(_listening_ports, pids, limiter=self._listings)
+        except OSError as error:
+            raise DriverError("list ports", f"cannot list the sockets of a container: {error}") from error
+
+    async def signal_behind_shell(self, first_pid: int, pids: Sequence[int], signal: int) -> None:
+        await trio.to_thread.run_sync(shells.signal_programs, first_pid, pids, signal, limiter=self._listings)
+
     async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
         prefix = f"{folder.rstrip('/')}/"
         paths = (path for pid in pids for path in _files_in_use(pid) if path.startswith(prefix))
@@ -81,6 +94,29 @@ class ProcessTable:
             reason = result.stderr.decode(errors="replace").split("\n")[0]
             raise DriverError("top", f"ps: {reason or f'exit status {result.returncode}'}")
         return table(result.stdout.decode(errors="replace"), pids)
+
+
+def _listening_ports(pids: Sequence[int]) -> frozenset[int]:
+    """Other containers or the host may share the network namespace, so only sockets that a process has open count."""
+    unclaimed = next(filter(None, map(_listeners_seen_by, pids[:_NAMESPACE_PROBES_MAX])), {})
+    ports: set[int] = set()
+    for pid in pids:
+        if not unclaimed:
+            break
+        links = listing.read_each(f"/proc/{pid}/fd", os.readlink)
+        ports.update(unclaimed.pop(link) for link in links if link in unclaimed)
+    return frozenset(ports)
+
+
+def _listeners_seen_by(pid: int) -> dict[str, int]:
+    """Return the port of each listening socket in a process's network namespace, by a name like `socket:[4711]`."""
+    listeners = {}
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/{pid}/net/{table}") as lines:
+            rows = (line.split() for line in islice(lines, 1, _LISTENERS_MAX))
+            for row in takewhile(lambda row: row[3] == _TCP_LISTEN, rows):  # The kernel lists the listeners first.
+                listeners[f"socket:[{row[9]}]"] = int(row[1].rpartition(":")[2], 16)
+    return listeners
 
 
 def _files_in_use(pid: int) -> Iterator[str]:

@@ -6,11 +6,13 @@ The functions block, and raise DriverError and OSError.
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import PurePath
 
 from engine.aggregates.values.volume.folders import Folder, is_within, overlap
+from engine.drivers.interfaces.snapshots import PathKind
 from engine.drivers.linux import libc, mountinfo
 from engine.drivers.linux.host.user_paths import mount_points, trigger_automount
 from engine.drivers.linux.supervisor.kernel import open_without_links
@@ -41,6 +43,19 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
         raise _refusal(path, f"another file system is mounted at {below}")
     identity = libc.identity_of(path)
     return Folder(path, f"{identity} on {_file_system(path, status.st_dev)}" if identity.isdigit() else identity)
+
+
+def kind_of(path: str, roots: Sequence[str]) -> PathKind:
+    """Return what a normalized path leads to. `roots` are the engine's directories."""
+    real_path = os.path.realpath(path)
+    is_of_engine = any(is_within(Folder(real_path), Folder(root)) for root in map(os.path.realpath, roots))
+    if is_system_directory(path) or is_system_directory(real_path) or is_of_engine:
+        return PathKind.SYSTEM
+    try:
+        trigger_automount(path)
+        return PathKind.FOLDER if stat.S_ISDIR(os.stat(path).st_mode) else PathKind.FILE
+    except (FileNotFoundError, NotADirectoryError):
+        return PathKind.MISSING
 
 
 def make_folder(path: str, roots: Sequence[str]) -> Folder:

@@ -29,7 +29,7 @@ from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
-from engine.drivers.interfaces.snapshots import Freeze, Progress, StopWriters, TreeCopy
+from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
@@ -60,7 +60,7 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
-from engine.drivers.linux.volume.folders import find_folder, make_folder
+from engine.drivers.linux.volume.folders import find_folder, kind_of, make_folder
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.disk_thread import on_disk
@@ -111,20 +111,33 @@ class LinuxSnapshotFiles:
         with as_driver_error(f"{path}: cannot create folder"):
             return await user_paths.access(path, functools.partial(make_folder, path, self._roots))
 
-    async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
-        paths = {data.name: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}
+    async def kind_of(self, path: str) -> PathKind:
+        with as_driver_error("cannot examine a bind"):
+            return await user_paths.access(path, functools.partial(kind_of, path, self._roots))
+
+    async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
+        paths = {data: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}
+        reflinked = set()
         with as_driver_error("measure data"):
-            self._layout.check_root()
-            await on_disk(os.makedirs, self._snapshots, 0o700, exist_ok=True)
+            await self._make_snapshots_folder()
             if await on_disk(_has_reflinks, self._snapshots):
                 device = (await on_disk(os.stat, self._snapshots)).st_dev
-                for name, path in list(paths.items()):
+                for data, path in paths.items():
                     with contextlib.suppress(FileNotFoundError):  # A volume gets its directory at its first use.
                         if (await user_paths.access(path, functools.partial(os.stat, path))).st_dev == device:
-                            del paths[name]
+                            reflinked.add(data)
         async with user_paths.while_answering(paths.values()):
-            sizes = await tree_sizes(self._workers, paths, allocated=True)
-        return {data: sizes[data.name] for data in sources if data.name in sizes}
+            sizes = await tree_sizes(self._workers, paths, sources, allocated=True)
+        return {data: CopySize(size, 0 if data in reflinked else size) for data, size in sizes.items()}
+
+    async def free_bytes(self) -> int:
+        with as_driver_error("measure the free space"):
+            await self._make_snapshots_folder()
+            return _room_bytes(await on_disk(os.statvfs, self._snapshots))
+
+    async def _make_snapshots_folder(self) -> None:
+        self._layout.check_root()
+        await on_disk(os.makedirs, self._snapshots, 0o700, exist_ok=True)
 
     async def is_file(self, path: str) -> bool:
         with as_driver_error("cannot examine a bind"):
@@ -183,11 +196,10 @@ class LinuxSnapshotFiles:
                 await stack.enter_async_context(self._new(place, copy.snapshot_id, copy.limit_bytes)) for copy in copies
             ]
             with as_driver_error("create snapshot"):
-                disk = os.statvfs(place)
                 call = COPY_VOLUMES(
                     trees=await on_disk(list, map(self._trees, copies, targets)),
                     live=None if freeze is None else await trio.to_thread.run_sync(_direct_writers),
-                    room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
+                    room_bytes=_room_bytes(os.statvfs(place)),
                     has_reflinks=await on_disk(_has_reflinks, place),
                     boot_id=self._boot_id,
                     superblock_ids=_superblock_ids(),
@@ -360,6 +372,10 @@ class LinuxSnapshotFiles:
     async def _sync(self, *directories: str) -> None:
         for directory in directories:
             await trio.to_thread.run_sync(sync_path, directory, limiter=self._syncing)
+
+
+def _room_bytes(disk: os.statvfs_result) -> int:
+    return max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES)
 
 
 def _can_swap(volume_folder: str) -> bool:

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member, Verdict
 from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus
 from engine.aggregates.image.name import SetImageName
 from engine.aggregates.kept import KeptState, KeptStatus
 from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
 from engine.aggregates.snapshot import SnapshotState
+from engine.aggregates.upgrade import Upgrade, UpgradeState, UpgradeStatus
 from engine.aggregates.values.container.compose import COMPOSE
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.container.mounts import MountPoint
@@ -25,6 +25,7 @@ from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Entry, StoredIndex, StoredManifest, Target
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
+from engine.aggregates.values.upgrade import Member
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.names import record_documents
@@ -146,17 +147,14 @@ def member(name: str = "app", **fields: Any) -> Member:
     return replace(Member(container_id=f"id-{name}", name=name, role=name), **fields)
 
 
-def deployment(number: int, verdict: str = "good", *names: str, **fields: Any) -> Deployment:
-    members, lineage = tuple(map(member, names or ["app"])), tuple(range(1, number + 1))
-    return replace(
-        Deployment(number=number, lineage=lineage, members=members, began_at=number), verdict=Verdict(verdict), **fields
-    )
+def upgrade(number: int, *names: str, **fields: Any) -> Upgrade:
+    """Return an upgrade from before which these containers are."""
+    return Upgrade(number=number, began_at=number, by=TERMS.by, members=tuple(map(member, names)), **fields)
 
 
-def history(*deployments: Deployment, **fields: Any) -> HistoryState:
-    return replace(
-        HistoryState(scope="container/app", status=HistoryStatus.DEPLOYED, deployments=deployments), **fields
-    )
+def history(*upgrades: Upgrade, **fields: Any) -> UpgradeState:
+    """Return the state of the project `shop`, which has kept these upgrades."""
+    return replace(UpgradeState(project="shop", status=UpgradeStatus.IDLE, kept=upgrades), **fields)
 
 
 def put(views: Views, *states: Any) -> Views:
@@ -169,7 +167,7 @@ def put(views: Views, *states: Any) -> Views:
             VolumeState: (views.volumes, "name"),
             NetworkState: (views.networks, "network_id"),
             KeptState: (views.kept, "kept_id"),
-            HistoryState: (views.deployments, "scope"),
+            UpgradeState: (views.upgrades, "project"),
             SnapshotState: (views.snapshots, "reference"),
         }[type(state)]
         view.settle(f"stream:{getattr(state, key)}", state)

@@ -139,7 +139,7 @@ def test_a_kept_container_has_its_settings_and_runs(
         "image_id", "layers", "env", "log_secrets", "mount_secrets", "mounts", "platform", "runtime", "selinux", "links"
     )
     settings |= {"networks": attached("net"), "host": HostConfig(privileged=True), "config": ContainerConfig(image="a")}
-    by = Requester(actor=TERMS.by.actor, correlation=TERMS.by.correlation, position=1) if was_stopped else None
+    by = Requester(actor=TERMS.by.actor, correlation=TERMS.by.correlation) if was_stopped else None
     runs = distinct("run", "started_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints")
     runs |= {"exits": 1, "finished_at": 50, "track_record": TrackRecord(first_started_at=2, stopped_by=by)}
     state = container(created_at=3, last_addresses="last", needs_copy_up=True, **settings | runs | fields)

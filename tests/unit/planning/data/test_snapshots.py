@@ -61,7 +61,7 @@ def test_only_folders_contain_other_data(first: str, second: str, expected: bool
         ("any", "/a@rollback-1", 7, True),
         ("before-restore-2", "/a@rollback-1", None, False),
         ("rollback-1-failed", "/a", None, False),
-        ("rollback-2", "/a@deployment-1", 7, False),
+        ("rollback-2", "/a@upgrade-1", 7, False),
     ],
 )
 def test_the_return_from_a_failed_rollback_is_recognized_by_its_source(
@@ -104,29 +104,21 @@ def test_a_missing_volume_is_created_with_its_labels_and_limit(limit: str, optio
 
 
 @pytest.mark.parametrize(
-    ("point", "label", "source", "is_marked"),
+    ("point", "source"),
     [
-        (mount("data"), "", DATA, False),
-        (mount("data"), "/data", DATA, True),
-        (mount("data"), "/other", DATA, False),
-        (mount("data", rw=False), "all", DATA, True),
-        (mount("marked"), "", Volume("marked"), True),
-        (mount("missing"), "all", Volume("missing"), False),
-        (mount("//srv/./share/"), "/data", SHARE, True),
-        (mount("/srv/share"), "all", SHARE, False),
-        (mount("/srv/share", rw=False), "/data", SHARE, False),
-        (mount("bound"), "/data", BOUND, True),
-        (mount("bound"), "all", BOUND, False),
-        (mount("remote"), "", Volume("remote"), False),
-        (TMPFS, "/data", None, False),
+        (mount("data"), DATA),
+        (mount("data", rw=False), DATA),
+        (mount("missing"), Volume("missing")),
+        (mount("//srv/./share/"), SHARE),
+        (mount("/srv/share", rw=False), SHARE),
+        (mount("bound"), BOUND),
+        (mount("remote"), Volume("remote")),
+        (TMPFS, None),
     ],
 )
-def test_a_mount_is_marked_by_a_label(
-    views: Views, point: MountPoint, label: str, source: Data | None, is_marked: bool
-) -> None:
-    state = container(labels={SNAPSHOT_LABEL: label}, mounts=(point, point))
+def test_the_source_of_a_mount_is_a_volume_or_a_folder(views: Views, point: MountPoint, source: Data | None) -> None:
+    state = container(mounts=(point, point))
     assert snapshot.sources_of(state, views) == [source, source] * bool(source)
-    assert snapshot.marked_sources(state, views) == [source] * is_marked
     assert snapshot.writes_to(state, source or DATA, views) == bool(source and point.rw)
 
 

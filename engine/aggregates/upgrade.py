@@ -1,0 +1,587 @@
+"""The upgrades of a Compose project, and their rollbacks. A stream's key is the name of the project.
+
+An upgrade is a transaction that `docker upgrade` declares. It records the project's containers, and a snapshot of its
+data. It ends either as kept, or with a rollback to those containers and that snapshot. `TRANSITIONS` has all states.
+
+The kept upgrades form a stack, and `docker rollback` goes to before the topmost one that was not taken back yet.
+See docs/internals/design/upgrades.md.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Cause, Command, Decider, Event
+from engine.aggregates.snapshot import volume_of
+from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
+from engine.aggregates.values.upgrade import Baseline, Breakage, Member, Omission, Outcome, Sighting, Version
+from engine.aggregates.values.volume.folders import Data, parse_data
+from engine.lib.errors import Reason, Rejected
+
+ROLLBACK_ACTOR = "reactor:rollback"
+UPGRADE_ACTOR = "reactor:upgrade"
+HELD_VERSIONS_MAX = 100
+
+
+class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One upgrade, with all that its rollback needs. Times are in ns.
+
+    Attributes:
+        number: Counts the project's upgrades, from 1.
+        by: The request that has begun it.
+        members: The project's containers before it.
+        services: The services that `compose up` is run for: the changed ones, and those that are connected to them.
+        replicas: The services that are checked, each with the number of containers that it is to have.
+        changes: What changes, by service, such as `1.2 to 1.3`.
+        versions: The new versions of the services whose own settings or images change.
+        omissions: The updates that this run leaves out.
+        has_hooks: One of the `services` has a `pre_start` hook.
+        may_roll_back: False with `--no-rollback`.
+        follows_other_changes: Other clients have replaced containers since the previous upgrade or rollback.
+        snapshot_name: The name of its snapshots.
+        saved_data: The volumes and folders that get a snapshot.
+        absent_data: The volumes and folders that the new version can write, and that did not exist yet.
+        unsaved_data: The volumes and folders that the project can write, and that are left out of the snapshot.
+        snapshot_at: When the snapshot was taken; 0 before that.
+        paused_services: The services that write saved data, and are only paused for the snapshot.
+        killed_services: The services that write saved data, and were killed because their stop took too long.
+        has_failed: It has failed and was not rolled back.
+        is_taken_back: A rollback has returned to before it.
+    """
+
+    number: int
+    began_at: int
+    by: Cause
+    members: tuple[Member, ...]
+    services: tuple[str, ...] = ()
+    replicas: Mapping[str, int] = {}
+    changes: Mapping[str, str] = {}
+    versions: tuple[Version, ...] = ()
+    omissions: tuple[Omission, ...] = ()
+    has_hooks: bool = False
+    may_roll_back: bool = True
+    follows_other_changes: bool = False
+    snapshot_name: str = ""
+    saved_data: tuple[str, ...] = ()
+    absent_data: tuple[str, ...] = ()
+    unsaved_data: tuple[str, ...] = ()
+    snapshot_at: int = 0
+    paused_services: tuple[str, ...] = ()
+    killed_services: tuple[str, ...] = ()
+    has_failed: bool = False
+    is_taken_back: bool = False
+
+    @property
+    def container_ids(self) -> set[ContainerID]:
+        return {member.container_id for member in self.members}
+
+    @property
+    def checked_members(self) -> tuple[Member, ...]:
+        """The members without orphans, the services of inactive profiles, and the stopped ones."""
+        return tuple(member for member in self.members if member.service in self.replicas)
+
+    @property
+    def broken_services(self) -> set[str]:
+        """The checked services that did not work before the upgrade."""
+        broken = (Baseline.FAILED, Baseline.CRASHING, Baseline.UNHEALTHY)
+        return {member.service for member in self.checked_members if member.baseline in broken}
+
+    @property
+    def snapshots(self) -> list[str]:
+        """The references of its snapshots. Those of absent data are empty, and are made when a rollback needs them."""
+        return [f"{name}@{self.snapshot_name}" for name in (*self.saved_data, *self.absent_data)]
+
+
+class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Why an upgrade has failed.
+
+    Attributes:
+        cause: A sentence without its full stop, such as "web has exited with code 1".
+        services: The services that have failed, beginning with the first one.
+        container_ids: The containers of these services, in the same order.
+        is_interruption: A client, the engine or the host has ended it, so the new version may well be good.
+        is_timeout: The first service was still starting when its time was up.
+    """
+
+    cause: str
+    services: tuple[str, ...] = ()
+    container_ids: tuple[ContainerID, ...] = ()
+    is_interruption: bool = False
+    is_timeout: bool = False
+
+
+class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A rollback in progress.
+
+    Attributes:
+        number: It returns to before the upgrade with this number. It is 0 for a rollback that version 0.6 has begun.
+        by: The request. `docker undo` lists the objects that the rollback removes under this request's user.
+        failure: Why the open upgrade has failed; None if a user takes back one that was kept.
+        may_have_written: The failed version may have run, and so may have changed data.
+        wanted: The containers that the project is to have.
+        former: The containers before the rollback, which come back if the wanted ones or their data cannot.
+        restore: The snapshots to restore, as `VOLUME@NAME`.
+        new_volumes: The volumes that the rollback creates. They have no present data to save.
+        keep_as: The name of the snapshots in which the present data is saved.
+        held_versions: The versions that `docker upgrade` is to skip from now on.
+        suspected_versions: The versions that it is to skip if they fail in the next upgrade too.
+        warnings: What the rollback does not take back.
+    """
+
+    number: int
+    by: Cause
+    failure: Failure | None = None
+    may_have_written: bool = False
+    wanted: tuple[Member, ...] = ()
+    former: tuple[Member, ...] = ()
+    restore: tuple[str, ...] = ()
+    new_volumes: tuple[VolumeName, ...] = ()
+    keep_as: str = ""
+    held_versions: tuple[Version, ...] = ()
+    suspected_versions: tuple[Version, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def restored_volumes(self) -> list[VolumeName]:
+        return [volume_of(reference) for reference in self.restore]
+
+    @property
+    def restored_data(self) -> list[Data]:
+        return list(map(parse_data, self.restored_volumes))
+
+
+class UpgradeCommand(Command, frozen=True, kw_only=True):
+    project: str
+
+    @property
+    def key(self) -> str:
+        return self.project
+
+
+class BeginUpgrade(UpgradeCommand, frozen=True, kw_only=True):
+    upgrade: Upgrade
+
+
+class ReportSnapshotTaken(UpgradeCommand, frozen=True, kw_only=True):
+    at: int
+    killed_services: tuple[str, ...] = ()
+
+
+class ReportApplied(UpgradeCommand, frozen=True, kw_only=True):
+    pass
+
+
+class KeepUpgrade(UpgradeCommand, frozen=True, kw_only=True):
+    container_ids: tuple[ContainerID, ...]
+    has_failed: bool = False
+
+
+class RequestRollback(UpgradeCommand, frozen=True, kw_only=True):
+    rollback: Rollback
+
+
+class ReportDataRolledBack(UpgradeCommand, frozen=True, kw_only=True):
+    at: int
+
+
+class AbortRollback(UpgradeCommand, frozen=True, kw_only=True):
+    error: str
+
+
+class EndRollback(UpgradeCommand, frozen=True, kw_only=True):
+    """End a rollback: as failed if it was aborted, and otherwise as done."""
+
+    container_ids: tuple[ContainerID, ...]
+
+
+class ReportOutcome(UpgradeCommand, frozen=True, kw_only=True):
+    """Record how a run has ended, unless it is no news and the last run has ended in the same way."""
+
+    outcome: Outcome
+
+
+class SetBreakage(UpgradeCommand, frozen=True, kw_only=True):
+    breakage: Breakage | None
+
+
+class NoteImages(UpgradeCommand, frozen=True, kw_only=True):
+    tags: Mapping[str, Sighting]
+    images: tuple[ImageID, ...]
+
+
+class DropUpgrade(UpgradeCommand, frozen=True, kw_only=True):
+    number: int
+    reason: str
+
+
+class ForgetProject(UpgradeCommand, frozen=True, kw_only=True):
+    pass
+
+
+class UpgradeBegan(Event, frozen=True, kw_only=True):
+    """From now on, only requests with the upgrade's token change the project. The client stops the services."""
+
+    NAME: ClassVar[str] = "upgrade.began"
+    upgrade: Upgrade
+
+
+class UpgradeSnapshotTaken(Event, frozen=True, kw_only=True):
+    """The project's data is saved, and the client starts the new version."""
+
+    NAME: ClassVar[str] = "upgrade.snapshot_taken"
+    at: int
+    killed_services: tuple[str, ...] = ()
+
+
+class UpgradeApplied(Event, frozen=True, kw_only=True):
+    """`docker compose up` has succeeded. The engine checks the result, with or without the client."""
+
+    NAME: ClassVar[str] = "upgrade.applied"
+
+
+class UpgradeKept(Event, frozen=True, kw_only=True):
+    """The project keeps these containers: because nothing is worse than before, or because it cannot go back."""
+
+    NAME: ClassVar[str] = "upgrade.kept"
+    container_ids: tuple[ContainerID, ...] = ()
+    has_failed: bool = False
+
+
+class RollbackRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "upgrade.rollback_requested"
+    rollback: Rollback
+
+
+class DataRolledBack(Event, frozen=True, kw_only=True):
+    """A rollback restores the data. The same transaction swaps the snapshots into the volumes and folders."""
+
+    NAME: ClassVar[str] = "upgrade.data_rolled_back"
+    at: int
+
+
+class RollbackAborted(Event, frozen=True, kw_only=True):
+    """The old containers or their data cannot be restored, so the newer ones are brought back."""
+
+    NAME: ClassVar[str] = "upgrade.rollback_aborted"
+    error: str
+
+
+class RolledBack(Event, frozen=True, kw_only=True):
+    """The project has these containers again, and they were checked."""
+
+    NAME: ClassVar[str] = "upgrade.rolled_back"
+    container_ids: tuple[ContainerID, ...] = ()
+
+
+class RollbackFailed(Event, frozen=True, kw_only=True):
+    """An aborted rollback has ended. If it was that of an open upgrade, that upgrade counts as kept."""
+
+    NAME: ClassVar[str] = "upgrade.rollback_failed"
+    container_ids: tuple[ContainerID, ...] = ()
+
+
+class OutcomeReported(Event, frozen=True, kw_only=True):
+    """A run of `docker upgrade` or a rollback has ended, and this is its message."""
+
+    NAME: ClassVar[str] = "upgrade.outcome_reported"
+    outcome: Outcome
+
+
+class BreakageChanged(Event, frozen=True, kw_only=True):
+    """An upgrade or a rollback has left the project broken. With None, it is no longer broken."""
+
+    NAME: ClassVar[str] = "upgrade.breakage_changed"
+    breakage: Breakage | None = None
+
+
+class ImagesNoted(Event, frozen=True, kw_only=True):
+    """`docker upgrade` has seen other digests in the registries, or has pulled or replaced images.
+
+    Attributes:
+        tags: The last sighting of each tag, by its name in the Compose file.
+        images: The existing images that it has pulled or replaced so far.
+    """
+
+    NAME: ClassVar[str] = "upgrade.images_noted"
+    tags: Mapping[str, Sighting] = {}
+    images: tuple[ImageID, ...] = ()
+
+
+class UpgradeDropped(Event, frozen=True, kw_only=True):
+    """An upgrade can no longer be taken back, and releases its snapshots and its removed containers."""
+
+    NAME: ClassVar[str] = "upgrade.dropped"
+    number: int
+    reason: str
+
+
+class ProjectForgotten(Event, frozen=True, kw_only=True):
+    """The project has no containers any more, and all of its upgrades are dropped."""
+
+    NAME: ClassVar[str] = "upgrade.project_forgotten"
+
+
+UpgradeEvent = (
+    UpgradeBegan
+    | UpgradeSnapshotTaken
+    | UpgradeApplied
+    | UpgradeKept
+    | RollbackRequested
+    | DataRolledBack
+    | RollbackAborted
+    | RolledBack
+    | RollbackFailed
+    | OutcomeReported
+    | BreakageChanged
+    | ImagesNoted
+    | UpgradeDropped
+    | ProjectForgotten
+)
+UpgradeCommands = (
+    BeginUpgrade
+    | ReportSnapshotTaken
+    | ReportApplied
+    | KeepUpgrade
+    | RequestRollback
+    | ReportDataRolledBack
+    | AbortRollback
+    | EndRollback
+    | ReportOutcome
+    | SetBreakage
+    | NoteImages
+    | DropUpgrade
+    | ForgetProject
+)
+
+
+class UpgradeStatus(enum.Enum):
+    """What is happening to a project. In every status but ABSENT and IDLE, other clients cannot change it."""
+
+    ABSENT = "absent"
+    IDLE = "idle"
+    STOPPING = "stopping"
+    STARTING = "starting"
+    CHECKING = "checking"
+    ROLLING_BACK = "rolling back"
+    COMPENSATING = "compensating"
+
+
+S = UpgradeStatus
+_OPEN = (S.STOPPING, S.STARTING, S.CHECKING)
+TRANSITIONS: dict[tuple[UpgradeStatus, type[Event]], tuple[UpgradeStatus, str]] = {
+    **{(status, UpgradeBegan): (S.STOPPING, "user") for status in (S.ABSENT, S.IDLE)},
+    (S.STOPPING, UpgradeSnapshotTaken): (S.STARTING, "user"),
+    (S.STARTING, UpgradeApplied): (S.CHECKING, "user"),
+    **{(status, UpgradeKept): (S.IDLE, "upgrade workflow") for status in _OPEN},
+    **{(status, RollbackRequested): (S.ROLLING_BACK, "upgrade workflow") for status in (S.ABSENT, *_OPEN)},
+    (S.IDLE, RollbackRequested): (S.ROLLING_BACK, "user"),
+    (S.ROLLING_BACK, DataRolledBack): (S.ROLLING_BACK, "upgrade workflow"),
+    (S.ROLLING_BACK, RolledBack): (S.IDLE, "upgrade workflow"),
+    (S.ROLLING_BACK, RollbackAborted): (S.COMPENSATING, "upgrade workflow"),
+    (S.COMPENSATING, RollbackFailed): (S.IDLE, "upgrade workflow"),
+    **{(status, OutcomeReported): (S.IDLE, "user or upgrade workflow") for status in (S.ABSENT, S.IDLE)},
+    **{(status, ImagesNoted): (S.IDLE, "user") for status in (S.ABSENT, S.IDLE)},
+    (S.IDLE, BreakageChanged): (S.IDLE, "upgrade workflow"),
+    (S.IDLE, UpgradeDropped): (S.IDLE, "user or upgrade workflow"),
+    (S.IDLE, ProjectForgotten): (S.ABSENT, "user or upgrade workflow"),
+}
+
+
+class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The upgrades of one project.
+
+    Attributes:
+        count: The number of the last upgrade.
+        open: The upgrade in progress, until it is kept or its rollback has ended.
+        kept: The upgrades that can be taken back, or were taken back by a user, oldest first.
+        container_ids: The project's containers after the last upgrade or rollback.
+        unrestored: The upgrade whose data the last rollback has left as it was; 0 if there is none.
+        data_restored_at: When the rollback in progress has exchanged the data, in ns; 0 before that.
+        error: Why the last rollback has failed, or "".
+        held_versions: The last `HELD_VERSIONS_MAX` versions that were rolled back.
+        suspected_versions: See `Rollback`.
+        outcome: How the last run or rollback has ended.
+        dry_run_outcome: How the last `docker upgrade --dry-run` has ended.
+    """
+
+    project: str
+    status: UpgradeStatus = UpgradeStatus.ABSENT
+    count: int = 0
+    open: Upgrade | None = None
+    kept: tuple[Upgrade, ...] = ()
+    container_ids: tuple[ContainerID, ...] = ()
+    unrestored: int = 0
+    rollback: Rollback | None = None
+    data_restored_at: int = 0
+    error: str = ""
+    held_versions: tuple[Version, ...] = ()
+    suspected_versions: tuple[Version, ...] = ()
+    breakage: Breakage | None = None
+    outcome: Outcome = Outcome()
+    dry_run_outcome: Outcome = Outcome()
+    noted: ImagesNoted = ImagesNoted()
+
+    @property
+    def scope(self) -> str:
+        """The key under which the projections list the project's containers."""
+        return f"project/{self.project}"
+
+    @property
+    def is_locked(self) -> bool:
+        """Whether an upgrade or a rollback is in progress."""
+        return self.status not in (S.ABSENT, S.IDLE)
+
+    def numbered(self, number: int) -> Upgrade | None:
+        upgrades = (self.open, *self.kept)
+        return next((upgrade for upgrade in upgrades if upgrade and upgrade.number == number), None)
+
+
+def initial(key: str) -> UpgradeState:
+    return UpgradeState(project=key)
+
+
+def evolve(state: UpgradeState, event: UpgradeEvent) -> UpgradeState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0])
+    match event:
+        case UpgradeBegan():
+            return replace(state, open=event.upgrade, count=event.upgrade.number)
+        case UpgradeSnapshotTaken():
+            assert state.open is not None
+            return replace(state, open=replace(state.open, snapshot_at=event.at, killed_services=event.killed_services))
+        case UpgradeApplied():
+            return state
+        case UpgradeKept():
+            return _kept(state, event.container_ids, has_failed=event.has_failed)
+        case RollbackRequested():
+            return replace(state, rollback=event.rollback, data_restored_at=0, error="")
+        case DataRolledBack():
+            return replace(state, data_restored_at=event.at)
+        case RollbackAborted():
+            return replace(state, error=event.error)
+        case RolledBack():
+            return _rolled_back(state, event.container_ids)
+        case RollbackFailed():
+            state = replace(state, rollback=None)
+            return _kept(state, event.container_ids, has_failed=True) if state.open else state
+        case OutcomeReported(outcome=outcome):
+            return replace(state, dry_run_outcome=outcome) if outcome.is_dry_run else replace(state, outcome=outcome)
+        case BreakageChanged():
+            return replace(state, breakage=event.breakage)
+        case ImagesNoted():
+            return replace(state, noted=event)
+        case UpgradeDropped():
+            return replace(state, kept=tuple(upgrade for upgrade in state.kept if upgrade.number != event.number))
+        case ProjectForgotten():
+            return initial(state.project)
+        case _:
+            assert_never(event)
+
+
+def _kept(state: UpgradeState, container_ids: tuple[ContainerID, ...], *, has_failed: bool) -> UpgradeState:
+    upgrade = state.open
+    assert upgrade is not None
+    return replace(
+        state,
+        open=None,
+        kept=(*state.kept, replace(upgrade, has_failed=has_failed)),
+        container_ids=container_ids,
+        unrestored=0,
+        held_versions=_without(state.held_versions, upgrade.versions),
+        suspected_versions=(),
+    )
+
+
+def _rolled_back(state: UpgradeState, container_ids: tuple[ContainerID, ...]) -> UpgradeState:
+    rollback = state.rollback
+    assert rollback is not None
+    held_versions = (*_without(state.held_versions, rollback.held_versions), *rollback.held_versions)
+    state = replace(
+        state,
+        rollback=None,
+        held_versions=held_versions[-HELD_VERSIONS_MAX:],
+        suspected_versions=rollback.suspected_versions,
+    )
+    if state.open is not None:  # The project is as it was, so the kept upgrades are not concerned.
+        return replace(state, open=None)
+    kept = (replace(old, is_taken_back=True) if old.number >= rollback.number else old for old in state.kept)
+    unrestored = 0 if rollback.restore else rollback.number
+    return replace(state, kept=tuple(kept), container_ids=container_ids, unrestored=unrestored)
+
+
+def _without(versions: tuple[Version, ...], others: tuple[Version, ...]) -> tuple[Version, ...]:
+    return tuple(version for version in versions if not any(map(version.is_same, others)))
+
+
+def decide(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ...]:
+    events = _events_of(state, command)
+    if any((state.status, type(event)) not in TRANSITIONS for event in events):
+        check_unlocked(state)
+        raise Rejected(Reason.CONFLICT, f"no upgrade of {state.project} is in progress")
+    return events
+
+
+def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ...]:
+    match command:
+        case BeginUpgrade():
+            return (UpgradeBegan(upgrade=command.upgrade),)
+        case ReportSnapshotTaken():
+            return (UpgradeSnapshotTaken(at=command.at, killed_services=command.killed_services),)
+        case ReportApplied():
+            return (UpgradeApplied(),)
+        case KeepUpgrade():
+            return (UpgradeKept(container_ids=command.container_ids, has_failed=command.has_failed),)
+        case RequestRollback(rollback=rollback):
+            if rollback.failure is None:  # A user's request was planned for a project that was idle.
+                check_unlocked(state)
+            if rollback.number and state.numbered(rollback.number) is None:
+                raise Rejected(Reason.NOT_FOUND, f"{state.project} has no upgrade {rollback.number}")
+            return (RollbackRequested(rollback=rollback),)
+        case ReportDataRolledBack():
+            return (DataRolledBack(at=command.at),)
+        case AbortRollback():
+            return (RollbackAborted(error=command.error),)
+        case EndRollback(container_ids=container_ids):
+            ending = RollbackFailed if state.status is S.COMPENSATING else RolledBack
+            return (ending(container_ids=container_ids),)
+        case ReportOutcome(outcome=outcome):
+            last = state.dry_run_outcome if outcome.is_dry_run else state.outcome
+            return () if outcome == replace(last, is_news=False) else (OutcomeReported(outcome=outcome),)
+        case SetBreakage():
+            return () if command.breakage == state.breakage else (BreakageChanged(breakage=command.breakage),)
+        case NoteImages():
+            noted = ImagesNoted(tags=command.tags, images=command.images)
+            return () if noted == state.noted else (noted,)
+        case DropUpgrade():
+            return (UpgradeDropped(number=command.number, reason=command.reason),)
+        case ForgetProject():
+            return (ProjectForgotten(),)
+        case _:
+            assert_never(command)
+
+
+def check_unlocked(state: UpgradeState) -> None:
+    """Raise Rejected(CONFLICT), with the way out, during an upgrade or a rollback."""
+    if state.status in _OPEN:
+        remedy = f"wait for its end, or abort it with `docker rollback {state.project}`"
+        raise Rejected(Reason.CONFLICT, f"an upgrade of the project {state.project} is in progress: {remedy}")
+    if state.is_locked:
+        raise Rejected(Reason.CONFLICT, f"a rollback of the project {state.project} is in progress: wait for its end")
+
+
+DECIDER: Decider[UpgradeState] = Decider(
+    name="upgrade",
+    initial=initial,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is S.ABSENT,
+    commands=UpgradeCommands.__args__,
+    events=UpgradeEvent.__args__,
+    endings=(ProjectForgotten,),
+)

@@ -1,0 +1,164 @@
+"""`/upgrades/...`, for `docker upgrade` and `docker rollback` (docs/reference/api-extensions.md)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import assert_never
+
+from quart import Blueprint, Response
+
+from engine.aggregates.snapshot import SnapshotState
+from engine.aggregates.upgrade import Upgrade, UpgradeState
+from engine.aggregates.values.upgrade import Outcome
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import request
+from engine.api.http.responses import empty, json_response
+from engine.api.http.streaming import Emit, progress_stream
+from engine.api.params import Query, cause_of, credentials_by_registry
+from engine.api.serializers.times import rfc3339_nano
+from engine.api.upgrade_gate import TOKEN_HEADER
+from engine.lib.errors import Reason, Rejected
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.upgrade.rollbacks import RollbackOperations, RollbackOptions
+from engine.operations.upgrade.runs import Instruction, Message, UpgradeRuns
+from engine.planning.upgrade.targets import default_target
+from engine.planning.upgrade.wanted import UpgradeRequest
+
+
+def blueprint(runs: UpgradeRuns, rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
+    routes = Blueprint("upgrades", __name__)
+    _add_upgrade_routes(routes, runs)
+    _add_rollback_routes(routes, rollbacks, swarm)
+    return routes
+
+
+def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
+    @routes.post("/upgrades/<name>/plan")
+    async def plan(name: str) -> Response:
+        body = await decode_body(request, UpgradeRequest)
+        credentials = credentials_by_registry(request) if Query.of(request).flag("ask") else None
+        return json_response(await runs.preview(name, body, credentials, cause_of(request)))
+
+    @routes.post("/upgrades/<name>/run")
+    async def run(name: str) -> Response:
+        body = await decode_body(request, UpgradeRequest)
+        cause = cause_of(request)
+
+        async def produce(emit: Emit) -> None:
+            await runs.run(name, body, lambda message: emit(_message(message)), cause)
+
+        return await progress_stream(produce)
+
+    @routes.post("/upgrades/<name>/continue")
+    async def end_step(name: str) -> Response:
+        query = Query.of(request)
+        runs.end_step(name, request.headers.get(TOKEN_HEADER, ""), query.integer("code") or 0)
+        return empty()
+
+    @routes.get("/upgrades/<name>/outcome")
+    async def outcome(name: str) -> Response:
+        return json_response(_outcome(await runs.outcome(name)))
+
+    @routes.post("/upgrades/<name>/report")
+    async def report(name: str) -> Response:
+        if not (failure := Query.of(request).text("failure")):
+            raise Rejected(Reason.INVALID, "the parameter `failure` is required")
+        return json_response(_outcome(await runs.report_failure(name, failure, cause_of(request))))
+
+
+def _add_rollback_routes(routes: Blueprint, rollbacks: RollbackOperations, swarm: SwarmAccess) -> None:
+    @routes.get("/upgrades")
+    async def list_projects() -> Response:
+        return json_response(rollbacks.projects())
+
+    @routes.get("/upgrades/<name>")
+    async def inspect(name: str) -> Response:
+        with _explaining_swarm(swarm, name):
+            state = rollbacks.find(name)
+        upgrades = filter(None, (*state.kept, state.open))
+        return json_response([_row(state, upgrade, rollbacks.snapshots_of(upgrade)) for upgrade in upgrades])
+
+    @routes.post("/upgrades/<name>/rollback")
+    async def roll_back(name: str) -> Response:
+        query = Query.of(request)
+        options = RollbackOptions(
+            to=query.integer("to") or 0,
+            revision=query.text("revision"),
+            with_data=query.flag("with-data"),
+            force=query.flag("force"),
+            dry_run=query.flag("dry-run"),
+            accept_folders=query.flag("accept-folders"),
+        )
+        with _explaining_swarm(swarm, name):
+            result = await rollbacks.roll_back(name, options, cause_of(request), credentials_by_registry(request))
+        return json_response(
+            {
+                "Number": result.upgrade.number,
+                "BeganAt": rfc3339_nano(result.upgrade.began_at),
+                "IsAbort": result.is_abort,
+                "Actions": result.rehearsed.actions,
+                "Restored": list(map(_snapshot, result.restored)),
+                "Warnings": result.rehearsed.warnings,
+                "Registries": result.rehearsed.registries,
+                "Revision": result.revision,
+                "Outcome": result.outcome and _outcome(result.outcome),
+            }
+        )
+
+    @routes.delete("/upgrades/<name>")
+    async def forget(name: str) -> Response:
+        return json_response({"Forgotten": await rollbacks.forget(name, cause_of(request))})
+
+
+@contextlib.contextmanager
+def _explaining_swarm(swarm: SwarmAccess, name: str) -> Iterator[None]:
+    try:
+        yield
+    except Rejected as error:
+        if error.reason is Reason.NOT_FOUND and swarm.has_service(name):
+            remedy = f"run `docker service rollback {name}` on a manager"
+            raise Rejected(Reason.NOT_FOUND, f"{name} is a service of the swarm: {remedy}") from error
+        if error.reason is Reason.NOT_FOUND and swarm.has_stack(name):
+            remedy = "run `docker service rollback SERVICE` on a manager, or deploy its earlier file again"
+            raise Rejected(Reason.NOT_FOUND, f"{name} is a stack of the swarm: {remedy}") from error
+        raise
+
+
+def _message(message: Message) -> dict[str, object]:
+    match message:
+        case None:
+            return {}
+        case str():
+            return {"Status": message}
+        case Upgrade():
+            return {"Number": message.number}
+        case Instruction():
+            return {"Step": message.step, "Token": message.token, "Services": message.services, "Pins": message.pins}
+        case Outcome():
+            return {"Outcome": _outcome(message)}
+        case _:
+            assert_never(message)
+
+
+def _outcome(outcome: Outcome) -> dict[str, object]:
+    return {"ExitCode": outcome.exit_code, "Lines": outcome.lines, "Details": outcome.details}
+
+
+def _row(state: UpgradeState, upgrade: Upgrade, snapshots: list[SnapshotState]) -> dict[str, object]:
+    if upgrade is state.open:
+        status = state.status.value
+    else:
+        status = "taken back" if upgrade.is_taken_back else "failed" if upgrade.has_failed else "kept"
+    return {
+        "Number": upgrade.number,
+        "BeganAt": rfc3339_nano(upgrade.began_at),
+        "Status": status,
+        "Changes": upgrade.changes,
+        "Snapshots": list(map(_snapshot, snapshots)),
+        "Target": upgrade is (state.open or default_target(state)),
+    }
+
+
+def _snapshot(snapshot: SnapshotState) -> dict[str, str]:
+    return {"Volume": snapshot.volume, "Name": snapshot.name, "TakenAt": rfc3339_nano(snapshot.taken_at)}

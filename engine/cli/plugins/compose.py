@@ -1,0 +1,116 @@
+"""Runs `docker compose` for `docker upgrade`, with the options by which the user has named the project."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from engine.cli.plugins.client import Client, CommandError
+from engine.cli.plugins.credentials import config_folder, read_config
+from engine.cli.plugins.plugin import Argument
+from engine.lib.files import names_in
+from engine.lib.removal import temporary_folder
+
+PROJECT_OPTIONS = (
+    Argument("-f --file", "a Compose file", "FILE", "*"),
+    Argument("-p --project-name", "the project's name", "NAME", "*"),
+    Argument("--project-directory", "the project's folder", "FILE", "*"),
+    Argument("--env-file", "a file with variables", "FILE", "*"),
+    Argument("--profile", "a profile to enable", "NAME", "*"),
+)
+
+
+class Compose:
+    """Compose for one project. Methods raise CommandError."""
+
+    def __init__(self, client: Client, arguments: Namespace) -> None:
+        self._client = client
+        self._options: list[str] = []
+        for option in (argument.names.split()[-1] for argument in PROJECT_OPTIONS):
+            for value in getattr(arguments, option.removeprefix("--").replace("-", "_")):
+                self._options += (option, value)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_killed = False
+
+    def run(self, *words: str) -> int:
+        """Run a command with the user's terminal, and return its exit code."""
+        return subprocess.run([*self._client.docker, "compose", *self._options, *words], check=False).returncode
+
+    def run_detached(self, words: Sequence[str], headers: Mapping[str, str]) -> int:
+        """Like `run`, with headers for each request. Neither Ctrl-C nor the end of the terminal reaches it."""
+        with self._config_with(headers) as folder:
+            command = [*self._client.docker, "--config", folder, "compose", *self._options, *words]
+            with subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            ) as process:
+                self._process = process
+                if self._is_killed:
+                    self.kill()
+                for line in process.stdout or ():
+                    with suppress(OSError):
+                        os.write(sys.stderr.fileno(), line)
+        return process.returncode
+
+    def kill(self) -> None:
+        """End the command of `run_detached`, which runs in another thread."""
+        self._is_killed = True
+        if self._process is not None and self._process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+
+    @contextmanager
+    def _config_with(self, headers: Mapping[str, str]) -> Iterator[str]:
+        """Yield a private copy of the CLI's folder. Compose sends its `HttpHeaders` with every request."""
+        original = config_folder(self._client.global_options).absolute()
+        config = read_config(self._client.global_options)
+        config["HttpHeaders"] = {**(config.get("HttpHeaders") or {}), **headers}
+        with temporary_folder(tempfile.gettempdir(), "docker-upgrade-") as folder:
+            Path(folder, "config.json").write_text(json.dumps(config))
+            for name in set(names_in(original)) - {"config.json"}:
+                Path(folder, name).symlink_to(original / name)
+            yield folder
+
+    def model(self) -> Any:
+        """Return the project as Compose understands it."""
+        return json.loads(self._output([*self._options, "config", "--format", "json"]))
+
+    def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
+        """Return the services of inactive profiles. An error in one of them must not fail the upgrade."""
+        words = ["compose", *self._options, "--profile", "*", "config", "--no-consistency", "--services"]
+        done = subprocess.run([*self._client.docker, *words], input="", capture_output=True, text=True, check=False)
+        return [name for name in done.stdout.split() if name not in model["services"]]
+
+    def hashes(self, name: str, overrides: Mapping[str, object]) -> dict[str, str]:
+        """Return the hash of each service, after `overrides` has replaced some settings of services.
+
+        It takes two steps, because `--hash` alone does not read an `env_file`.
+        """
+        resolved = self._output([*self._options, "config"])
+        with tempfile.NamedTemporaryFile("w", suffix=".yaml") as override:
+            json.dump({"services": overrides}, override)
+            override.flush()
+            files = ["-f", "-", *(("-f", override.name) if overrides else ())]
+            # That output lacks the services of inactive profiles, which an optional dependency may still name.
+            words = ["-p", name, *files, "--profile", "*", "config", "--no-consistency", "--hash", "*"]
+            lines = self._output(words, resolved).splitlines()
+        return {service: digest for service, _, digest in (line.partition(" ") for line in lines)}
+
+    def _output(self, words: Sequence[str], text: str = "") -> str:
+        command = [*self._client.docker, "compose", *words]
+        done = subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=False)
+        if done.returncode:  # Compose has printed the reason. It is not recorded, because it may quote secrets.
+            raise CommandError(f"`docker compose config` has failed with exit code {done.returncode}.")
+        return done.stdout

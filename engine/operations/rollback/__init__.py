@@ -1,1 +1,0 @@
-"""`docker rollback`: its requests, and the workflow that takes a project back to an earlier deployment."""

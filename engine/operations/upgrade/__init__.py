@@ -1,0 +1,1 @@
+"""`docker upgrade` and `docker rollback`: their requests, and the workflows that check and roll back."""

@@ -1,0 +1,52 @@
+"""Takes over what versions up to 0.6 have recorded about deployments (aggregates/legacy_deployments.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import asdict
+
+from engine.aggregates.catalog import LEGACY_DEPLOYMENTS
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.legacy_deployments import EndDeployments, LegacyMember, LegacyState
+from engine.aggregates.snapshot import KeepSnapshot
+from engine.aggregates.upgrade import UPGRADE_ACTOR, AbortRollback, ReportDataRolledBack, RequestRollback, Rollback
+from engine.aggregates.values.upgrade import Baseline, Member
+from engine.eventlog.store import StateStore
+
+
+async def end_deployments(store: StateStore) -> None:
+    """Make their snapshots ordinary ones, and hand a rollback that has begun to the workflow. Raises DriverError."""
+    for scope in store.log.live(LEGACY_DEPLOYMENTS):
+        commands = _commands(store.log.state(LEGACY_DEPLOYMENTS, scope), store.clock.now_ns())
+        await store.log.execute(*commands, cause=Cause(actor=UPGRADE_ACTOR, correlation="start-up"))
+
+
+def _commands(state: LegacyState, now_ns: int) -> Iterator[Command]:
+    yield from (KeepSnapshot(reference=reference) for reference in dict.fromkeys(state.snapshots))
+    if (old := state.rollback) is not None:
+        project = state.scope.removeprefix("project/")
+        rollback = Rollback(
+            number=0,
+            by=old.by,
+            wanted=_members(old.wanted),
+            former=_members(old.former),
+            restore=old.restore,
+            new_volumes=old.new_volumes,
+            keep_as=old.keep_as,
+        )
+        yield RequestRollback(project=project, rollback=rollback)
+        if state.is_data_restored:
+            yield ReportDataRolledBack(project=project, at=now_ns)
+        if state.error:
+            yield AbortRollback(project=project, error=state.error)
+    yield EndDeployments(scope=state.scope)
+
+
+def _members(members: Iterable[LegacyMember]) -> tuple[Member, ...]:
+    def converted(member: LegacyMember) -> Member:
+        fields = asdict(member)
+        fields["baseline"] = Baseline.WORKING if fields.pop("activity") == "service" else Baseline.STOPPED
+        return Member(**fields)
+
+    return tuple(map(converted, members))

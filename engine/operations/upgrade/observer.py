@@ -1,0 +1,124 @@
+"""Looks at the containers of a project and at their ports, for the rules in planning/upgrade/check.py."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+
+import trio
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.upgrade import Member
+from engine.config.daemon import DEPENDENCY_TIMEOUT_S
+from engine.drivers.interfaces.host import ProcessTable
+from engine.drivers.interfaces.runtime import Meter
+from engine.eventlog.store import StateStore
+from engine.lib.clock import SECOND_NS
+from engine.lib.errors import DriverError
+from engine.planning.upgrade.check import Check, Expectation, Limits, Verdict
+from engine.planning.upgrade.members import Observation, hooks_of, is_starting, member_of, observation_of
+from engine.planning.upgrade.messages import listed
+from engine.reactors.settings import LiveSettings
+
+INTERVAL_S = 0.5
+Say = Callable[[str], Awaitable[None]]
+"""Tells the user a sentence."""
+
+
+class ProjectObserver:
+    """Observes projects by their names.
+
+    Attributes:
+        booted: Set when the restart policies have started their containers after the engine's start.
+    """
+
+    def __init__(
+        self, store: StateStore, settings: LiveSettings, meter: Meter, processes: ProcessTable, booted: trio.Event
+    ) -> None:
+        self._store = store
+        self._settings = settings
+        self._meter = meter
+        self._processes = processes
+        self.booted = booted
+
+    def limits(self, timeout_ns: int = 0) -> Limits:
+        """Return the configured times of a check, or those for a timeout that the user has given."""
+        config = self._settings.config
+        timeout_s = timeout_ns / SECOND_NS or config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S
+        return Limits(config.deployment_observation_s, timeout_s, is_fixed=timeout_ns > 0)
+
+    def steady_since_ns(self) -> int:
+        """Return the time since which a container must have run to be out of a crash loop."""
+        return self._store.clock.now_ns() - int(self.limits().observation_s * SECOND_NS)
+
+    def containers(self, project: str) -> list[ContainerState]:
+        """Return the containers of a project's services."""
+        return self._store.views.containers.of_scope(f"project/{project}")
+
+    async def observe(self, project: str) -> list[Observation]:
+        """Return the containers of a project's services and hooks, all as they are at one moment."""
+        views = self._store.views
+        ports = {state.container_id: await self._ports_of(state) for state in self.containers(project)}
+        states = (*self.containers(project), *hooks_of(project, views))
+        return [observation_of(state, ports.get(state.container_id, frozenset()), views) for state in states]
+
+    async def _ports_of(self, state: ContainerState) -> frozenset[int]:
+        if state.alive:
+            with suppress(DriverError):  # It has just exited.
+                return await self._processes.listening_ports(await self._meter.processes(state.container_id))
+        return frozenset()
+
+    async def members(self, project: str) -> tuple[Member, ...]:
+        """Return the containers of a project's services, with what they do now."""
+        return tuple(member for member in self.members_of(await self.observe(project)) if member.service)
+
+    def members_of(self, observations: Iterable[Observation]) -> list[Member]:
+        return [member_of(observation, self.steady_since_ns(), self._store.views) for observation in observations]
+
+    async def settle(self, project: str, say: Say) -> None:
+        """Wait for the containers that are still starting, so that an upgrade is compared with what they can do."""
+        await self.booted.wait()
+        exits = {state.container_id: state.exits for state in self.containers(project)}
+        is_announced = False
+        while True:
+            observations = await self.observe(project)
+            now_ns = self._store.clock.now_ns()
+            too_old_ns = now_ns - int(self.limits().timeout_s * SECOND_NS)
+            names = [
+                observation.state.name
+                for observation in observations
+                if exits.get(observation.state.container_id) == observation.state.exits
+                and is_starting(observation, self.steady_since_ns(), too_old_ns)
+            ]
+            if not names:
+                return
+            if not is_announced:
+                await say(f"Waiting for containers that are still starting: {listed(names)}.")
+                is_announced = True
+            await trio.sleep(INTERVAL_S)
+
+    async def pass_stop_signals_on(self, container_ids: Collection[ContainerID]) -> None:
+        """Until cancelled, let the stops of these containers reach the programs behind a shell.
+
+        An upgrade also stops services that do not change. One that is killed loses what it had only in memory.
+        """
+        pending = set(container_ids)
+        while True:
+            for state in map(self._store.container, sorted(pending)):
+                if state.stop is not None and state.pid:
+                    pending.remove(state.container_id)
+                    with suppress(DriverError):  # It has just exited.
+                        pids = await self._meter.processes(state.container_id)
+                        await self._processes.signal_behind_shell(state.pid, pids, state.stop.signal)
+            await trio.sleep(INTERVAL_S / 5)
+
+    def new_check(self, expected: Expectation, timeout_ns: int = 0) -> Check:
+        return Check(expected, self.limits(timeout_ns), trio.current_time())
+
+    async def verdict(self, project: str, check: Check) -> Verdict:
+        """Observe a project until a check has its result."""
+        while True:
+            if (verdict := check.judge(await self.observe(project), trio.current_time())) is not None:
+                return verdict
+            await trio.sleep(INTERVAL_S)

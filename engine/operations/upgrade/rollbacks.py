@@ -1,0 +1,234 @@
+"""The requests of `docker rollback`: list upgrades, take one back, forget them. rollback_workflow.py does the work."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import UPGRADE
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.kept import DiscardKept
+from engine.aggregates.snapshot import SnapshotState
+from engine.aggregates.upgrade import (
+    DropUpgrade,
+    Failure,
+    ForgetProject,
+    RequestRollback,
+    Rollback,
+    SetBreakage,
+    Upgrade,
+    UpgradeState,
+    check_unlocked,
+)
+from engine.aggregates.values.container.compose import project_of
+from engine.aggregates.values.ids import short
+from engine.aggregates.values.upgrade import Outcome
+from engine.aggregates.values.volume.folders import Folder
+from engine.drivers.interfaces.registry import Credentials
+from engine.eventlog.store import StateStore
+from engine.lib.errors import DriverError, Reason, Rejected, prefixed
+from engine.operations.undo.requests import UndoOperations
+from engine.operations.upgrade.observer import ProjectObserver
+from engine.operations.upgrade.rehearsal import Rehearsed, RollbackRehearsal
+from engine.operations.upgrade.sessions import Session, Sessions
+from engine.operations.volume.snapshots import SnapshotOperations
+from engine.planning.upgrade import targets
+from engine.planning.upgrade.rollback import rollback_of, were_replaced_by_others
+from engine.reactors.kept_files import wait_until_discarded
+
+_ABORTED = Failure(cause="`docker rollback` has aborted it")
+
+
+class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `docker rollback`.
+
+    Attributes:
+        to: The number of the upgrade to go before; 0 for the default.
+        revision: The revision of a dry run that a user has confirmed, or "" to accept any.
+        force: Go on although other clients have replaced containers since that upgrade.
+        accept_folders: Go on although a folder of that upgrade is gone or was exchanged.
+    """
+
+    to: int = 0
+    revision: str = ""
+    with_data: bool = False
+    force: bool = False
+    dry_run: bool = False
+    accept_folders: bool = False
+
+
+class RollbackResult(NamedTuple):
+    """What a rollback does.
+
+    Attributes:
+        restored: The snapshots that the data goes back to.
+        revision: Identifies the upgrades and containers for which it was planned.
+        is_abort: The upgrade is still in progress.
+        outcome: How the rollback has ended; None for a dry run.
+    """
+
+    upgrade: Upgrade
+    rehearsed: Rehearsed
+    restored: Sequence[SnapshotState]
+    revision: str
+    is_abort: bool = False
+    outcome: Outcome | None = None
+
+
+class RollbackOperations:
+    """The requests of `docker rollback`, by the name of a project. Methods raise Rejected and DriverError."""
+
+    def __init__(
+        self,
+        store: StateStore,
+        observer: ProjectObserver,
+        sessions: Sessions,
+        rehearsal: RollbackRehearsal,
+        undo: UndoOperations,
+        snapshots: SnapshotOperations,
+    ) -> None:
+        self._store = store
+        self._observer = observer
+        self._sessions = sessions
+        self._rehearsal = rehearsal
+        self._undo = undo
+        self._snapshots = snapshots
+
+    def projects(self) -> list[str]:
+        """Return the names of the projects that have an upgrade to take back."""
+        return sorted(state.project for state in self._store.views.upgrades if state.kept or state.open)
+
+    def find(self, name: str) -> UpgradeState:
+        views = self._store.views
+        if (state := views.upgrades.get(name)) is not None and (state.kept or state.is_locked):
+            return state
+        container = views.containers.named(name)
+        if container is not None and (project := project_of(container.config.labels)) not in ("", name):
+            raise Rejected(Reason.INVALID, f"only a whole project goes back, and {name} belongs to {project}")
+        hint = "`docker undo --replace` brings back containers that another command has replaced"
+        raise Rejected(Reason.NOT_FOUND, f"no project named {name} has a `docker upgrade` to take back; {hint}")
+
+    def snapshots_of(self, upgrade: Upgrade) -> list[SnapshotState]:
+        return list(filter(None, map(self._store.views.snapshots.ready, upgrade.snapshots)))
+
+    async def forget(self, name: str, cause: Cause) -> int:
+        """Drop a project's upgrades with their snapshots, containers and keys, and return their number."""
+        views = self._store.views
+        state = self.find(name)
+        check_unlocked(state)
+        reason = "a user asked to forget it"
+        commands: list[Command] = [DropUpgrade(project=name, number=each.number, reason=reason) for each in state.kept]
+        if state.breakage is not None and state.breakage.number:
+            breakage = replace(state.breakage, number=0, remedy="Repair it.")
+            commands.append(SetBreakage(project=name, breakage=breakage))
+        if not targets.has_containers(state, views):
+            commands.append(ForgetProject(project=name))
+        # After `down`, the last containers are an ordinary removal.
+        container_ids = {key for upgrade in state.kept for key in upgrade.container_ids} - set(state.container_ids)
+        records = list(filter(None, map(views.kept.of_container, sorted(container_ids))))
+        commands += [DiscardKept(kept_id=record.kept_id, reason=reason, forget=True) for record in records]
+        snapshots = [snapshot for upgrade in state.kept for snapshot in self.snapshots_of(upgrade)]
+        await self._snapshots.remove(snapshots, cause, *commands)
+        for record in records:
+            await wait_until_discarded(self._store, record)
+        return len(state.kept)
+
+    async def roll_back(
+        self, name: str, options: RollbackOptions, cause: Cause, credentials: Mapping[str, Credentials]
+    ) -> RollbackResult:
+        """Put a project back to before an upgrade, and wait for that. An error means that nothing has changed."""
+        store = self._store
+        state = self.find(name)
+        revision = self._revision(name)
+
+        def check_revision(planned: str) -> None:
+            if planned not in ("", self._revision(name)):
+                raise Rejected(Reason.CONFLICT, f"{name} has changed since the rollback was planned: try again")
+
+        session = self._sessions.get(name)
+        if state.open and state.rollback is None and session and options.to in (0, state.open.number):
+            check_revision(options.revision)
+            result = RollbackResult(
+                state.open, Rehearsed((), (), (), ()), self.snapshots_of(state.open), revision, True
+            )
+            return result if options.dry_run else result._replace(outcome=await self._abort(session))
+        check_unlocked(state)
+        check_revision(options.revision)
+        upgrade = self._target(state, options)
+        with prefixed(f"cannot roll back to before upgrade {upgrade.number}: "):
+            rollback = await self._plan(state, upgrade, options, cause)
+            rehearsed = await self._rehearsal.rehearse(state.scope, rollback)
+            rehearsed = rehearsed._replace(warnings=(*rollback.warnings, *rehearsed.warnings))
+            if not rehearsed.actions and not rollback.restore:
+                raise Rejected(Reason.CONFLICT, "its containers are running already")
+            result = RollbackResult(
+                upgrade, rehearsed, list(map(store.views.snapshots.find, rollback.restore)), revision
+            )
+            if options.dry_run:
+                return result
+            await self._undo.restore_records(rehearsed.images, cause, credentials)
+            request = RequestRollback(project=name, rollback=replace(rollback, warnings=tuple(rehearsed.warnings)))
+            await store.log.execute(request, cause=cause, check=lambda: check_revision(revision))
+        return result._replace(outcome=await self._outcome(name))
+
+    async def _abort(self, session: Session) -> Outcome:
+        if session.verdict is not None and session.failure is None:
+            raise Rejected(Reason.CONFLICT, f"the upgrade of {session.project} has just passed its check: try again")
+        session.is_aborted = True
+        session.fail(_ABORTED)
+        return await self._outcome(session.project)
+
+    async def _outcome(self, project: str) -> Outcome:
+        await self._store.pump.outcome(UPGRADE, project, lambda state: not state.is_locked)
+        return self._store.log.state(UPGRADE, project).outcome  # It is a later event of the same transaction.
+
+    def _revision(self, project: str) -> str:
+        """Return a digest that changes with each upgrade, and outside one with each new or removed container."""
+        state = self._store.log.state(UPGRADE, project)
+        container_ids = [] if state.open else [each.container_id for each in self._observer.containers(project)]
+        return short(hashlib.sha256(msgspec.json.encode((state.count, bool(state.open), container_ids))).hexdigest())
+
+    def _target(self, state: UpgradeState, options: RollbackOptions) -> Upgrade:
+        target = (
+            state.numbered(options.to) if options.to else targets.default_target(state, with_data=options.with_data)
+        )
+        if target is None:
+            problem = f"has no upgrade {options.to}" if options.to else "has no upgrade that was not taken back"
+            raise Rejected(Reason.NOT_FOUND, f"{state.project} {problem}; see `docker rollback --list {state.project}`")
+        return target
+
+    async def _plan(self, state: UpgradeState, upgrade: Upgrade, options: RollbackOptions, cause: Cause) -> Rollback:
+        views = self._store.views
+        present = await self._observer.members(state.project)
+        if not options.force and were_replaced_by_others(state, upgrade, [member.container_id for member in present]):
+            problem = "another command has replaced containers since, and that would be taken back too"
+            raise Rejected(Reason.CONFLICT, f"{problem}; if you mean that, use --force")
+        snapshots = self.snapshots_of(upgrade)
+        exchanged = [snapshot for snapshot in snapshots if await self._is_exchanged(snapshot)]
+        if exchanged and not options.accept_folders:
+            problem = f"the folder {exchanged[0].volume} is gone or was exchanged"
+            raise Rejected(Reason.CONFLICT, f"{problem}; bring it back, or if that was meant, use --accept-folders")
+        lost = set(upgrade.saved_data).difference(snapshot.volume for snapshot in snapshots)
+        if options.with_data and (lost or not snapshots):
+            problem = f"its snapshot of {min(lost)} was removed" if lost else "it has saved no data"
+            raise Rejected(Reason.CONFLICT, f"{problem}; leave out --with-data")
+        restore = [snapshot.reference for snapshot in snapshots if options.with_data and snapshot not in exchanged]
+        later = (each for each in state.kept if each.number >= upgrade.number and not each.is_taken_back)
+        return replace(
+            rollback_of(upgrade, present, restore, cause, views),
+            keep_as=self._snapshots.new_name("rollback-", [snapshot.volume for snapshot in snapshots]),
+            held_versions=tuple(version for each in later for version in each.versions),
+            warnings=tuple(f"The folder {each.volume} was exchanged, and stays as it is." for each in exchanged),
+        )
+
+    async def _is_exchanged(self, snapshot: SnapshotState) -> bool:
+        if not isinstance(folder := snapshot.data, Folder):
+            return False
+        try:
+            return await self._snapshots.existing([folder], required=[folder.name]) != [folder]
+        except DriverError:  # It exists, and the error is for a restore to report.
+            return False

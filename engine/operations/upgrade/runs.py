@@ -1,0 +1,256 @@
+"""The requests of `docker upgrade`. A run begins an upgrade, and then only tells its client what workflow.py needs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import UPGRADE
+from engine.aggregates.decider import Cause
+from engine.aggregates.upgrade import BeginUpgrade, Failure, NoteImages, ReportOutcome, Upgrade, UpgradeState
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.upgrade import ExitCode, Omission, Outcome
+from engine.drivers.interfaces.registry import Credentials
+from engine.eventlog.store import StateStore
+from engine.lib.errors import Reason, Rejected
+from engine.operations.image.delete import ImageRemovals
+from engine.operations.upgrade.observer import ProjectObserver
+from engine.operations.upgrade.planner import Run, UpgradePlanner
+from engine.operations.upgrade.sessions import Session, Sessions, Step
+from engine.operations.upgrade.survey import Coverage
+from engine.operations.upgrade.tags import TagChecks
+from engine.planning.upgrade import messages
+from engine.planning.upgrade.tags import Answer
+from engine.planning.upgrade.wanted import UpgradeRequest
+
+POLL_S = 0.05
+HEARTBEAT_S = 1.0
+"""A connection whose client is gone may only end when something is written to it."""
+_CLIENT_GONE = Failure(cause="`docker upgrade` was ended, or has lost its connection", is_interruption=True)
+
+
+class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What the client needs to know to pull and build.
+
+    Attributes:
+        selected: The services of the parts that the user has asked for. It is empty if the project has no containers.
+        registries: The host names of the registries that a preview with `ask` would ask.
+        answers: The answers of the registries, for the next requests.
+        errors: A sentence for each registry that has failed.
+        pins: For each service that is not left out, the names with digests by which its images are pulled.
+        missing: The services whose own image is not here.
+    """
+
+    selected: Sequence[str] = ()
+    registries: Sequence[str] = ()
+    answers: Mapping[str, Answer] = {}
+    errors: Sequence[str] = ()
+    pins: Mapping[str, Mapping[str, str]] = {}
+    missing: Sequence[str] = ()
+
+
+class Instruction(NamedTuple):
+    """A command of Compose for the client.
+
+    Attributes:
+        pins: The tags to set before it, each with the name of its image.
+    """
+
+    step: Step
+    token: str
+    services: Sequence[str]
+    pins: Mapping[str, str]
+
+
+Message = str | Upgrade | Instruction | Outcome | None
+"""A sentence for the user, the upgrade that has begun, a command to run, the result, or a heartbeat."""
+Send = Callable[[Message], Awaitable[None]]
+
+
+class UpgradeRuns:
+    """The requests of `docker upgrade`, by the name of a project. Methods raise Rejected and DriverError."""
+
+    def __init__(
+        self,
+        store: StateStore,
+        planner: UpgradePlanner,
+        observer: ProjectObserver,
+        sessions: Sessions,
+        tags: TagChecks,
+        image_removals: ImageRemovals,
+    ) -> None:
+        self._store = store
+        self._planner = planner
+        self._observer = observer
+        self._sessions = sessions
+        self._tags = tags
+        self._image_removals = image_removals
+
+    async def preview(
+        self, project: str, request: UpgradeRequest, credentials: Mapping[str, Credentials] | None, cause: Cause
+    ) -> Preview:
+        """Plan before the pulls. With `credentials`, which are by registry, first ask the registries for digests."""
+        run = await self._planner.plan(project, request)
+        if not run.plan.containers:
+            return Preview()
+        names = run.plan.images.to_ask(run.plan.selected)
+        errors: Sequence[str] = ()
+        if credentials is not None:
+            running = run.plan.images.running_digests
+            answers, errors = await self._tags.ask(project, request, names, running, credentials, cause)
+            run = await self._planner.plan(project, replace(request, answers=answers))
+        plan = run.plan
+        selected = sorted(plan.selected)
+        return Preview(
+            selected=selected,
+            registries=sorted({parse(name).domain for name in names}),
+            answers=run.request.answers,
+            errors=errors,
+            pins={name: plan.images.pins(name) for name in selected if name not in plan.left_out},
+            missing=[name for name in selected if request.services[name].image in plan.missing_images(name)],
+        )
+
+    async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
+        """Upgrade a project if it has changed. The last message is the outcome.
+
+        If this is cancelled before `compose up` has ended, the upgrade is rolled back.
+        """
+        run = await self._planner.plan(project, request)
+        if not run.plan.containers:
+            await send(Outcome(lines=(f"Nothing was done, because {project} has no containers.",)))
+            return
+        if run.plan.changes and not request.dry_run:
+            await self._observer.settle(project, send)
+            run = await self._planner.plan(project, request)
+        plan = run.plan
+        coverage = await self._planner.check(run, cause) if plan.changes or request.dry_run else Coverage()
+        for note in plan.notes():
+            await send(note)
+        if (plan.changes or request.dry_run) and not coverage.refusals:
+            for sentence in run.about_data(coverage):
+                await send(sentence)
+        if request.dry_run:
+            changes = {} if coverage.refusals else plan.changes
+            reasons = (*coverage.refusals, *plan.omissions)
+            await send(
+                await self._report(project, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
+            )
+            return
+        await self._note_images(project, plan.pulled_or_replaced(), cause)
+        if plan.changes and not coverage.refusals:
+            outcome = await self._upgrade(run, coverage, send, cause)
+        else:
+            outcome = messages.without_upgrade(run.state, plan.omissions, coverage.refusals)
+            await self._report(project, outcome, cause)
+        if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
+            await self._remove_old_images(run, send, cause)
+        await send(outcome)
+
+    async def _upgrade(self, run: Run, coverage: Coverage, send: Send, cause: Cause) -> Outcome:
+        store = self._store
+        project = run.state.project
+        upgrade = self._planner.upgrade(run, coverage, await self._observer.members(project), cause)
+
+        def check_unchanged() -> None:
+            planned = {state.container_id for state in run.plan.containers}
+            present = {state.container_id for state in self._observer.containers(project)}
+            if (
+                not planned == present == upgrade.container_ids
+                or store.log.newest(UPGRADE, project).count != run.state.count
+            ):
+                raise Rejected(Reason.CONFLICT, f"the containers of {project} have just changed: try again")
+
+        session = self._sessions.open(project, self._planner.assignment(run, coverage))
+        try:
+            with trio.CancelScope(shield=True):
+                await store.log.execute(
+                    BeginUpgrade(project=project, upgrade=upgrade), cause=cause, check=check_unchanged
+                )
+        except BaseException:
+            self._sessions.close(session)
+            raise
+        try:
+            await send(upgrade)
+            await send(f"Updating {messages.described(upgrade.changes)}.")
+            if connected := set(upgrade.services) - upgrade.changes.keys():
+                await send(f"Also restarting, for a consistent snapshot: {', '.join(sorted(connected))}.")
+            return await self._follow(session, run, send)
+        finally:
+            if session.needs_client:
+                session.fail(_CLIENT_GONE)
+
+    async def _follow(self, session: Session, run: Run, send: Send) -> Outcome:
+        """Pass the workflow's instructions and progress on to the client, and return the outcome."""
+        services = sorted(run.plan.services)
+        pins = {tag: image for name in services for tag, image in run.plan.images.pins(name).items()}
+        last_step, last_status, heartbeat_at = None, "", 0.0
+        while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
+            if session.step not in (None, last_step):
+                last_step = session.step
+                assert last_step is not None
+                await send(Instruction(last_step, session.token, services, pins if last_step is Step.UP else {}))
+            elif (status := _status(state, session)) not in ("", last_status):
+                last_status = status
+                await send(status)
+            elif trio.current_time() >= heartbeat_at:
+                heartbeat_at = trio.current_time() + HEARTBEAT_S
+                await send(None)
+            await trio.sleep(POLL_S)
+        return state.outcome
+
+    def end_step(self, project: str, token: str, exit_code: int) -> None:
+        """Take the exit code of the command that an `Instruction` has asked for."""
+        session = self._sessions.by_token(token)
+        if session.project != project:
+            raise Rejected(Reason.CONFLICT, f"that token is not for the project {project}")
+        session.end_step(exit_code)
+
+    async def outcome(self, project: str) -> Outcome:
+        """Wait until no upgrade or rollback is in progress, and return how the last one has ended."""
+        await self._store.pump.until(UPGRADE, project, lambda state: not state.is_locked)
+        outcome = self._state(project).outcome  # It is a later event of the transaction that unlocks the project.
+        if not outcome.lines:
+            raise Rejected(Reason.NOT_FOUND, f"no upgrade of {project} is recorded")
+        return outcome
+
+    async def report_failure(self, project: str, failure: str, cause: Cause) -> Outcome:
+        """Record that a run has failed in the client before it has changed anything."""
+        state = self._state(project)
+        advice = "See the output of `docker upgrade`."
+        refusal = Omission(key="client", text=failure.removesuffix("."), advice=advice, exit_code=ExitCode.INCOMPLETE)
+        outcome = messages.without_upgrade(state, (), [refusal])
+        return await self._report(project, outcome, cause) if self._observer.containers(project) else outcome
+
+    def _state(self, project: str) -> UpgradeState:
+        return self._store.log.state(UPGRADE, project)
+
+    async def _report(self, project: str, outcome: Outcome, cause: Cause) -> Outcome:
+        await self._store.log.execute(ReportOutcome(project=project, outcome=outcome), cause=cause)
+        return outcome
+
+    async def _note_images(self, project: str, image_ids: Collection[str], cause: Cause) -> None:
+        """Add images to those that were pulled or replaced, and forget the removed ones."""
+        state = self._state(project)
+        images = filter(None, map(self._store.views.images.get, sorted({*state.noted.images, *image_ids})))
+        command = NoteImages(project=project, tags=state.noted.tags, images=tuple(image.image_id for image in images))
+        if not state.is_locked:
+            await self._store.log.execute(command, cause=cause)
+
+    async def _remove_old_images(self, run: Run, send: Send, cause: Cause) -> None:
+        """Remove the images that this or an earlier run has pulled or replaced, unless something still needs them."""
+        project = run.state.project
+        wanted = {run.plan.images.id_of(name) for service in run.request.services.values() for name in service.images}
+        old = [image_id for image_id in self._state(project).noted.images if image_id not in wanted]
+        if count := sum([await self._image_removals.remove_superseded(image_id, cause) for image_id in old]):
+            await self._note_images(project, (), cause)
+            await send(f"Removed {count} old image{'s' if count > 1 else ''}.")
+
+
+def _status(state: UpgradeState, session: Session) -> str:
+    if state.rollback is not None and state.rollback.failure is not None:
+        return f"{state.rollback.failure.cause}. Rolling back."
+    return session.check.waiting_for if session.check else ""

@@ -1,0 +1,1 @@
+"""The rules of `docker upgrade` and `docker rollback`. Pure."""

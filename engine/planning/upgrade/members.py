@@ -1,0 +1,127 @@
+"""Records the containers of a project, and what they do, so that an upgrade can compare with them later. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.upgrade import ROLLBACK_ACTOR, UPGRADE_ACTOR
+from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, is_hook, owning_project
+from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.upgrade import Baseline, Member
+from engine.planning.container.status import has_completed, is_stopped
+from engine.planning.transactions import volume_names
+from engine.projections.views import Views
+
+
+class Observation(NamedTuple):
+    """A container and its TCP ports at one moment.
+
+    Attributes:
+        listening: The ports on which its own processes listen.
+        declared: The ports that it, or the owner of its network namespace, exposes or publishes.
+        published: The declared ports that are published.
+    """
+
+    state: ContainerState
+    listening: frozenset[int] = frozenset()
+    declared: frozenset[int] = frozenset()
+    published: frozenset[int] = frozenset()
+
+
+def observation_of(state: ContainerState, listening: frozenset[int], views: Views) -> Observation:
+    owner = views.containers.get(views.containers.network_owner(state)) or state
+    published = _tcp_ports(*(owner.host.port_bindings or {}))
+    exposed = _tcp_ports(*(state.config.exposed_ports or {}), *(owner.config.exposed_ports or {}))
+    return Observation(state, listening, exposed | published, published)
+
+
+def _tcp_ports(*ports: str) -> frozenset[int]:
+    numbers = (port.removesuffix("/tcp") for port in ports)
+    return frozenset(int(number) for number in numbers if number.isascii() and number.isdecimal())
+
+
+def ailment_of(state: ContainerState) -> str:
+    """Return what is wrong with a container that runs, such as "is unhealthy"; "" if nothing is known to be."""
+    if state.network_lost_at:
+        return "has lost the network that it shares"
+    return "is unhealthy" if state.health.status is HealthStatus.UNHEALTHY else ""
+
+
+def has_just_crashed(state: ContainerState, since_ns: int) -> bool:
+    """Return whether a container waits for its restart policy, or was restarted by it after a moment."""
+    return state.restart_count > 0 and (not state.alive or state.started_at > since_ns)
+
+
+def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int) -> bool:
+    """Return whether it is too early to tell what a container does.
+
+    That is so until it is healthy or listens, and after a crash until it has stayed up since `steady_since_ns`. It is
+    never so for a container that has run since `too_old_ns`.
+    """
+    state = observation.state
+    if not state.alive or state.started_at <= too_old_ns:
+        return state.starting and not state.by_policy
+    if has_just_crashed(state, steady_since_ns) or state.health.status is HealthStatus.STARTING:
+        return True
+    return state.health.status is HealthStatus.NONE and bool(observation.declared) and not observation.listening
+
+
+def hooks_of(project: str, views: Views) -> list[ContainerState]:
+    """Return the containers that Compose has created for a project's `pre_start` hooks."""
+    hooks = (state for state in views.containers if is_hook(state.config.labels))
+    return [state for state in hooks if owning_project(state.config.labels) == project]
+
+
+def is_stopped_by_client(state: ContainerState) -> bool:
+    requester = state.track_record.stopped_by
+    is_own_stop = requester is not None and requester.actor in (ROLLBACK_ACTOR, UPGRADE_ACTOR)
+    return is_stopped(state) and state.manually_stopped and not is_own_stop
+
+
+def baseline_of(state: ContainerState, steady_since_ns: int) -> Baseline:
+    """Return what a container does. It is crashing if its policy has restarted it after `steady_since_ns`."""
+    if has_completed(state):
+        return Baseline.SUCCEEDED
+    if is_stopped(state):
+        has_failed = state.run > 0 and (state.failed_run == state.run or not state.was_interrupted)
+        return Baseline.FAILED if has_failed else Baseline.STOPPED
+    if has_just_crashed(state, steady_since_ns) or (not state.alive and state.failed_run == state.run):
+        return Baseline.CRASHING
+    return Baseline.UNHEALTHY if ailment_of(state) else Baseline.WORKING
+
+
+def member_of(observation: Observation, steady_since_ns: int, views: Views) -> Member:
+    state = observation.state
+    volumes = filter(None, map(views.volumes.get, volume_names(state.mounts)))
+    return Member(
+        container_id=state.container_id,
+        name=state.name,
+        role=state.roles[0],
+        config_hash=(state.config.labels or {}).get(CONFIG_HASH_LABEL, ""),
+        images=(state.image_id, *(point.image_id for point in state.mounts if point.image_id)),
+        networks=tuple(_with_network_id(attachment, views) for attachment in state.networks),
+        volumes={volume.name: volume.created_at for volume in volumes},
+        baseline=baseline_of(state, steady_since_ns),
+        ports=tuple(sorted(observation.listening & observation.declared)),
+        published_ports=tuple(sorted(observation.listening & observation.published)),
+    )
+
+
+def _with_network_id(attachment: NetworkAttachment, views: Views) -> NetworkAttachment:
+    network = None if attachment.network_id else views.networks.named(attachment.name)
+    return replace(attachment, network_id=network.network_id) if network else attachment
+
+
+def state_of(member: Member, views: Views) -> ContainerState | None:
+    """Return a member's container as it is, or as a rollback would restore it. None means that it is gone."""
+    state = views.containers.get(member.container_id)
+    record = views.kept.of_container(member.container_id)
+    if state is None and record is not None:
+        state = CONTAINER.evolve(CONTAINER.initial(member.container_id), record.removed.container)
+        return replace(state, name=member.name, networks=member.networks)
+    return state

@@ -1,0 +1,254 @@
+"""Puts into words how a run of `docker upgrade` or a rollback has ended. Pure.
+
+A message fits a phone's screen: the result, the few facts that explain it, what to do, and where to find the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from engine.aggregates.upgrade import Failure, Upgrade, UpgradeState
+from engine.aggregates.values.upgrade import Breakage, ExitCode, Member, Omission, Outcome
+from engine.lib.clock import SECOND_NS
+from engine.lib.printable import abridged, printable
+
+HELD = "held"
+"""The key of the omission of versions that were rolled back. The rollback's own message has announced it."""
+UNREPAIRED = "unrepaired"
+NAMES_MAX = 5
+OMISSIONS_MAX = 3
+LINE_LENGTH_MAX = 1000
+
+
+def listed(names: Iterable[str]) -> str:
+    return abridged(sorted(set(names)), NAMES_MAX)
+
+
+def utc_minute(time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns // SECOND_NS, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def described(changes: Mapping[str, str]) -> str:
+    """Return `web (1.2 to 1.3), worker (new image)`."""
+    return abridged([f"{service} ({change})" for service, change in changes.items()], NAMES_MAX)
+
+
+def without_upgrade(state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission]) -> Outcome:
+    """Return the outcome of a run that has changed nothing. It is news only if it has a new reason."""
+    reasons = (*refusals, *omissions)
+    result = f"{state.project} was not updated." if reasons else f"{state.project} is up to date."
+    outcome = _outcome(state.project, [result], [], reasons, state.breakage)
+    is_news = any(each.is_warning and each.key not in state.outcome.reasons for each in reasons)
+    return replace(outcome, is_news=is_news)
+
+
+def dry_run(
+    state: UpgradeState, changes: Mapping[str, str], reasons: Sequence[Omission], new_digests: Collection[str]
+) -> Outcome:
+    """Return the outcome of `--dry-run`. It is news if a registry has an image that the last one did not see."""
+    result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
+    advice = ["Run `docker upgrade`."] if changes else []
+    outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
+    details = (*outcome.details, "This was a dry run. Nothing was pulled, built or changed.")
+    is_news = not set(state.dry_run_outcome.reasons).issuperset(new_digests)
+    keys = tuple(sorted(new_digests))
+    return replace(
+        outcome, details=details, reasons=keys, warning="", is_news=is_news, is_urgent=False, is_dry_run=True
+    )
+
+
+def kept(
+    project: str, upgrade: Upgrade, crashed: Collection[str], unrepaired: Sequence[str], breakage: Breakage | None
+) -> Outcome:
+    """Return the outcome of an upgrade that was kept.
+
+    Args:
+        project: The project's name.
+        upgrade: The upgrade.
+        crashed: The changed services that have crashed on the way.
+        unrepaired: A sentence without its full stop for each changed service that was broken before, and still is.
+        breakage: The failure of an earlier upgrade, if it lasts.
+    """
+    facts = [f"{project} was updated: {described(upgrade.changes)}."]
+    if crashed:
+        facts.append(f"{listed(crashed)} crashed on the way, and then worked.")
+    advice = "Repair it. The upgrade was kept, because nothing is worse than before."
+    reasons = [
+        Omission(key=UNREPAIRED, text=f"As before, {text}", advice=advice, exit_code=ExitCode.INCOMPLETE)
+        for text in unrepaired
+    ]
+    return _outcome(project, facts, [], (*reasons, *_about_kills(upgrade), *upgrade.omissions), breakage)
+
+
+def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, earlier: Breakage | None) -> Breakage:
+    """Return the error for a failed upgrade that stays in place. `reason` says why, such as "as you have asked"."""
+    with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at else ""
+    return Breakage(
+        cause=f"The upgrade of {project} has failed, and was not rolled back {reason}. {failure.cause}",
+        remedy=f"Repair it, or go back with `docker rollback{with_data} {project}`.",
+        container_ids=failure.container_ids,
+        members=earlier.members if earlier else upgrade.checked_members,
+        number=earlier.number if earlier and earlier.number else upgrade.number,
+    )
+
+
+def broken(project: str, breakage: Breakage, facts: Sequence[str] = (), omissions: Sequence[Omission] = ()) -> Outcome:
+    """Return the outcome of an upgrade or a rollback that leaves the project broken."""
+    result, _, cause = breakage.cause.partition(". ")
+    outcome = _outcome(project, [f"{result}.", f"{cause}.", *facts], [breakage.remedy], omissions, None)
+    container_id = next(iter(breakage.container_ids), "")
+    return replace(outcome, exit_code=ExitCode.BROKEN, is_urgent=True, container_id=container_id)
+
+
+def old_version_broken(
+    state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str]
+) -> tuple[Outcome, Breakage]:
+    """Return the outcome and the error of the rollback in progress, if the old version has failed its check."""
+    assert state.rollback is not None
+    upgrade = state.numbered(state.rollback.number)
+    remedy = "Repair it."
+    if upgrade and upgrade.saved_data and not state.data_restored_at and not state.open:
+        remedy = f"If it needs its old data, run `docker rollback --with-data {state.project}`."
+    breakage = Breakage(
+        cause=f"{state.project} was rolled back, but the old version does not work. {failure.cause}",
+        remedy=remedy,
+        container_ids=failure.container_ids,
+        members=tuple(members),
+    )
+    first = [f"The upgrade had failed: {state.rollback.failure.cause}."] if state.rollback.failure else []
+    outcome = broken(state.project, breakage, (*first, *about_data(state, upgrade)))
+    return replace(outcome, details=tuple(map(_line, notes)), reasons=(HELD,)), breakage
+
+
+def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome, Breakage | None]:
+    """Return the outcome and the error of an aborted rollback. `errors` are from the return to the newer version."""
+    project = state.project
+    rollback = state.rollback
+    assert rollback is not None
+    facts = [f"The rollback has failed: {state.error}."]
+    facts.append(
+        f"The return to the newer version has failed too: {'; '.join(errors)}." if errors else "It was undone."
+    )
+    if state.open and rollback.failure:
+        breakage = breakage_of(project, state.open, rollback.failure, "because that has failed", state.breakage)
+    elif errors:
+        cause = f"The rollback of {project} has failed, and could not be undone. {errors[0]}"
+        breakage = Breakage(cause=cause, remedy="Repair it.", container_ids=(), members=rollback.former)
+    else:
+        outcome = _outcome(project, [f"{project} was not rolled back.", *facts], ["Try again."], (), state.breakage)
+        return replace(outcome, exit_code=max(outcome.exit_code, ExitCode.INCOMPLETE)), state.breakage
+    return broken(project, breakage, facts), breakage
+
+
+def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[str]) -> Outcome:
+    """Return the outcome of the rollback in progress, if the old version works."""
+    project = state.project
+    rollback = state.rollback
+    assert rollback is not None
+    upgrade = state.numbered(rollback.number)
+    failure = rollback.failure
+    data = list(about_data(state, upgrade))
+    details = [*rollback.warnings, *notes]
+    if rollback.held_versions:
+        details.append("`docker upgrade` skips that version until there is another, or you use `--retry`.")
+        details.append("A plain `docker compose up` would deploy it again.")
+    if failure is None or upgrade is None:
+        result = f"{project} was rolled back" + (f" to before upgrade {upgrade.number}." if upgrade else ".")
+        outcome = _outcome(project, [result, *data], [], (), breakage)
+        return replace(outcome, details=tuple(map(_line, details)), reasons=(HELD,))
+
+    verb = "was interrupted" if failure.is_interruption else "has failed"
+    result = f"The upgrade of {project} {verb}, and the old version works again"
+    advice = []
+    if broken := listed(upgrade.broken_services):
+        result = f"The upgrade of {project} {verb}, and the old version is back"
+        data.insert(0, f"{broken} did not work before the upgrade either.")
+        advice.append(f"Repair {broken}.")
+    if rollback.may_have_written and upgrade.unsaved_data:
+        advice.append("Check the data that was left out, because the new version could write it.")
+    if failure.is_timeout:
+        advice.append("If it only needs more time, run `docker upgrade --retry --timeout 1h`.")
+    elif failure.is_interruption and rollback.held_versions:
+        advice.append("That was the second time in a row. Run `docker upgrade --retry`.")
+    elif not rollback.held_versions:
+        advice.append("Run `docker upgrade` again, unless a timer does.")
+    if state.data_restored_at and upgrade.paused_services:
+        details.append(f"The data of these unchanged services went back too: {', '.join(upgrade.paused_services)}.")
+    details.insert(0, f"The upgrade was: {described(upgrade.changes)}.")
+    outcome = _outcome(
+        project,
+        [f"{result}.", f"{failure.cause}.", *data],
+        advice,
+        (*_about_kills(upgrade), *upgrade.omissions),
+        breakage,
+    )
+    return replace(
+        outcome,
+        exit_code=max(outcome.exit_code, ExitCode.ROLLED_BACK),
+        details=(*outcome.details, *map(_line, details)),
+        warning=_line(f"{result}: {failure.cause}"),
+        reasons=(*outcome.reasons, HELD),
+        container_id=next(iter(failure.container_ids), ""),
+    )
+
+
+def about_data(state: UpgradeState, upgrade: Upgrade | None) -> Iterator[str]:
+    """Yield sentences about what the rollback in progress has done to the data."""
+    assert state.rollback is not None
+    if state.data_restored_at:
+        since = _utc_second(upgrade.snapshot_at) if upgrade else "the update"
+        writes = f"What was written between {since} and {_utc_second(state.data_restored_at)} UTC"
+        yield f"The data went back. {writes} is in the snapshot @{state.rollback.keep_as} for seven days."
+    else:
+        yield "No data went back."
+    if upgrade and upgrade.unsaved_data and (state.data_restored_at or state.rollback.may_have_written):
+        yield f"Left out, and not restored: {listed(upgrade.unsaved_data)}."
+
+
+def _about_kills(upgrade: Upgrade) -> Iterator[Omission]:
+    if names := listed(upgrade.killed_services):
+        text = f"{names} did not stop in time and was killed, so the snapshot lacks what it had only in memory"
+        yield Omission(
+            key="killed", text=text, advice=f"Give {names} a longer `stop_grace_period`, or its `stop_signal`."
+        )
+
+
+def _outcome(
+    project: str, facts: Sequence[str], advice: Sequence[str], omissions: Sequence[Omission], breakage: Breakage | None
+) -> Outcome:
+    """Return an outcome that is news, with the exit code and the warning of its omissions and of a lasting failure."""
+    omissions = sorted(omissions, key=lambda omission: (-omission.exit_code, not omission.is_warning))
+    shown, further = omissions[:OMISSIONS_MAX], omissions[OMISSIONS_MAX:]
+    lines = [*facts, *(f"{omission.text}." for omission in shown)]
+    steps = [*advice, *(omission.advice for omission in shown if omission.advice)]
+    exit_code = max((omission.exit_code for omission in omissions), default=ExitCode.SUCCESS)
+    if further:
+        lines.append(f"There are {len(further)} more reasons.")
+        steps += ["See the other reasons."] if any(omission.advice for omission in further) else []
+    if breakage:
+        lines.append(f"An earlier error lasts. {breakage.cause}.")
+        steps.insert(0, breakage.remedy)
+        exit_code = ExitCode.BROKEN
+    lines += [f"To do: {' '.join(dict.fromkeys(steps)) or 'nothing.'}", f"More: docker why {project}"]
+    warnings = [omission.text for omission in omissions if omission.is_warning]
+    return Outcome(
+        exit_code=exit_code,
+        lines=tuple(map(_line, lines)),
+        details=tuple(_line(f"{omission.text}. {omission.advice}".rstrip()) for omission in further),
+        warning=_line(f"`docker upgrade` of {project} is incomplete. {warnings[0]}") if warnings else "",
+        reasons=tuple(omission.key for omission in omissions),
+        is_news=True,
+        is_urgent=breakage is not None,
+    )
+
+
+def _line(text: str) -> str:
+    """Images and registries write parts of a message, so it is escaped and bounded."""
+    return printable(text if len(text) <= LINE_LENGTH_MAX else f"{text[:LINE_LENGTH_MAX]}...")
+
+
+def _utc_second(time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns // SECOND_NS, UTC):%Y-%m-%d %H:%M:%S}"

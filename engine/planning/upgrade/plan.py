@@ -1,0 +1,345 @@
+"""Compares a project with its Compose file, and decides which services `docker upgrade` stops and updates. Pure.
+
+Services that dependencies or shared data connect form a part. A part is updated or left out as a whole.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.upgrade import UpgradeState
+from engine.aggregates.values.container.compose import (
+    CONFIG_HASH_LABEL,
+    NETWORK_LABEL,
+    PROJECT_LABEL,
+    is_one_off,
+    owning_project,
+    service_name,
+)
+from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
+from engine.aggregates.values.upgrade import Baseline, ExitCode, Omission, Version
+from engine.aggregates.values.volume.folders import Data, is_within, overlap
+from engine.planning.container.status import is_stopped
+from engine.planning.snapshot import normalized, writes_to
+from engine.planning.upgrade.data import ProjectMounts
+from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
+from engine.planning.upgrade.messages import HELD, listed, utc_minute
+from engine.planning.upgrade.parts import parts_of, with_dependents
+from engine.planning.upgrade.tags import Problem, digests_of
+from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
+from engine.projections.views import Views
+
+OVERDUE_AGES = 3
+"""A part that has waited for this many times the minimum age is a warning."""
+_VERSION_LENGTH_MAX = 40
+_UNWELL = (Baseline.UNHEALTHY, Baseline.CRASHING)
+
+
+class Facts(NamedTuple):
+    """What a plan needs to know besides the log.
+
+    Attributes:
+        covered: The volumes and folders that get a snapshot.
+        image_volumes: The paths that each service's new image declares as volumes; absent if it is not pulled yet.
+        steady_since_ns: A container that its policy has restarted since then counts as crashing.
+    """
+
+    mounts: ProjectMounts
+    covered: Sequence[Data]
+    image_volumes: Mapping[str, Collection[str]]
+    steady_since_ns: int
+
+
+class UpgradePlan:
+    """What a run of `docker upgrade` does to a project. Services have their names in the Compose file.
+
+    Attributes:
+        images: The images that the services would get.
+        selected: The services of the parts that the user has asked for.
+        omissions: Why some of these are not updated.
+        left_out: The services of the parts that are not updated for one of those reasons.
+        services: The services to stop and to pass to `compose up`: those of the parts that change.
+        orphans: The containers to remove, because their services are no longer in the file.
+        changes: What changes, by service. If it is empty, the run stops and starts nothing.
+    """
+
+    def __init__(self, state: UpgradeState, request: UpgradeRequest, facts: Facts, views: Views) -> None:
+        self._state = state
+        self._request = request
+        self._facts = facts
+        self._views = views
+        self._wanted = wanted = request.services
+        self.containers = views.containers.of_scope(state.scope)
+        self._deployed: dict[str, list[ContainerState]] = {}
+        for container in self.containers:
+            self._deployed.setdefault(service_name(container.config.labels), []).append(container)
+        self.images = WantedImages(state, request, views)
+        self._own_changes = {name: change for name in wanted if (change := self._change_of(name))}
+
+        needs = {name: service.depends_on for name, service in wanted.items()}
+        mounted = {name: [mount.data for mount in facts.mounts.all if mount.service == name] for name in wanted}
+        parts = parts_of(needs, mounted, facts.covered)
+        parts = [part for part in parts if not request.only or not set(part).isdisjoint(request.only)]
+        self.selected = {name for part in parts for name in part}
+        stopped = {name for name in wanted if any(map(is_stopped_by_client, self._deployed.get(name, ())))}
+        staying = with_dependents(stopped, needs)
+        self.omissions = list(self._about_stopped(stopped, needs))
+        self.left_out: set[str] = set()
+        self.services: set[str] = set()
+        for part in ([name for name in part if name not in staying] for part in parts):
+            if omissions := list(self._omissions_of(part)):
+                self.omissions += omissions
+                self.left_out.update(part)
+            elif not self._own_changes.keys().isdisjoint(part):
+                self.services.update(part)
+
+        self._orphaned = sorted(self._deployed.keys() - wanted.keys() - set(request.inactive))
+        # An orphan may be the former name of a service that is not updated.
+        has_all_services = all(name in self.services for name in self._own_changes if name not in self._deployed)
+        removed = self._orphaned if request.remove_orphans and has_all_services else []
+        self.orphans = [container for name in removed for container in self._deployed[name]]
+        self.changes = self._changes() | dict.fromkeys(removed, "removed")
+
+    # -- what changes --------------------------------------------------------------------------------------------------
+
+    def _change_of(self, name: str) -> str:
+        """Return why `compose up` would create, replace or remove containers of a service; "" if it would not."""
+        wanted = self._wanted[name]
+        containers = self._deployed.get(name, [])
+        if not containers or not wanted.replicas:
+            return "removed" if containers else "new" if wanted.replicas else ""
+        image_id = self.images.id_of(wanted.image)
+        mounted_ids = sorted(map(self.images.id_of, wanted.mounted_images))
+        for container in containers:
+            if container.image_id != image_id:
+                old, new = self._version_label(container.image_id), self._version_label(image_id)
+                return f"{old} to {new}" if old and new and old != new else "new image"
+            if sorted(point.image_id for point in container.mounts if point.image_id) != mounted_ids:
+                return "new mounted image"
+            if wanted.hash not in ("", (container.config.labels or {}).get(CONFIG_HASH_LABEL)):
+                return "new settings"
+            if self._changed_network(container):
+                return "new network"
+        if any(new is not None for _, _, new in self._switches(name)):  # Compose's hash lacks the names of volumes.
+            return "new volume"
+        return "" if len(containers) == wanted.replicas else f"{len(containers)} to {wanted.replicas} replicas"
+
+    def _changes(self) -> dict[str, str]:
+        own = {name: change for name, change in self._own_changes.items() if name in self.services}
+        replaced = with_dependents(own, {name: self._wanted[name].shares_with for name in self.services})
+        return {name: own.get(name, "recreated") for name in sorted(replaced)}
+
+    def _version_label(self, image_id: str) -> str:
+        image = self._views.images.get(image_id)
+        return image.labels.get(VERSION_LABEL, "")[:_VERSION_LENGTH_MAX] if image else ""
+
+    def _changed_network(self, container: ContainerState) -> str:
+        """Return the name of a network of this container that Compose would create anew, or ""."""
+        for network in filter(None, (self._views.networks.named(each.name) for each in container.networks)):
+            labels = network.settings.labels
+            wanted = self._request.networks.get(labels.get(NETWORK_LABEL, ""))
+            is_managed = labels.get(PROJECT_LABEL) == self._state.project and CONFIG_HASH_LABEL in labels
+            if is_managed and wanted and wanted != labels[CONFIG_HASH_LABEL]:
+                return network.settings.name
+        return ""
+
+    def _switches(self, name: str) -> Iterator[tuple[str, Data, Data | None]]:
+        """Yield each path of a service that gets another source, with the old one and the new one, or None.
+
+        Compose takes the old source over if the file has an anonymous volume there, or the new image a `VOLUME`.
+        """
+        mounts = [mount for mount in self._facts.mounts.all if mount.service == name]
+        sources = {mount.path: mount.data for mount in mounts if mount.container is None}
+        wanted = self._wanted[name]
+        image_volumes = self._facts.image_volumes.get(name)
+        inherited = set(map(normalized, (*wanted.mounts, *(image_volumes or ()))))
+        for mount in (mount for mount in mounts if mount.container is not None):
+            if mount.path in sources:
+                if sources[mount.path] != mount.data:
+                    yield mount.path, mount.data, sources[mount.path]
+            elif image_volumes is not None and mount.path not in inherited and not wanted.shares_with:
+                yield mount.path, mount.data, None
+
+    def versions(self) -> tuple[Version, ...]:
+        """Return the new versions of the services whose own settings or images change."""
+        return tuple(self._version_of(name) for name in self.changes if name in self._own_changes)
+
+    def _version_of(self, name: str) -> Version:
+        wanted = self._wanted[name]
+        networks = [self._request.networks.get(key, "") for key in wanted.networks]
+        sources = [mount.source for mount in wanted.mounts.values()]
+        settings = hashlib.sha256(msgspec.json.encode((wanted.hash, wanted.replicas, networks, sources))).hexdigest()
+        images = {image: self.images.id_of(image) for image in sorted(wanted.images)}
+        digests = digests_of(map(ImageID, images.values()), self._views.images)
+        return Version(service=name, settings=settings, images=images, digests=digests)
+
+    def replicas(self) -> dict[str, int]:
+        """Return the services that are checked, each with the number of containers that it is to have."""
+        present = {name: len(self._deployed.get(name, ())) for name in self._wanted}
+        counts = present | {name: self._wanted[name].replicas for name in self.services}
+        return {name: count for name, count in counts.items() if count}
+
+    def new_digests(self) -> set[str]:
+        """Return the digests in the registries' answers that the selected services do not run."""
+        answers = ((name, *pair) for name in self.selected for pair in self.images.answers(name))
+        return {answer.digest for name, image, answer in answers if answer.digest and not self.images.runs(name, image)}
+
+    def pulled_or_replaced(self) -> set[str]:
+        """Return the ids of the images that the run has pulled or would replace, which a later run may remove."""
+        replaced = (self.images.deployed.get(name, set()) for name in self.changes)
+        return set[str]().union(*map(self.images.pulled, self.selected), *replaced)
+
+    # -- what is left out ----------------------------------------------------------------------------------------------
+
+    def _about_stopped(self, stopped: Collection[str], needs: Mapping[str, Collection[str]]) -> Iterator[Omission]:
+        for name in sorted(stopped):
+            if outdated := with_dependents([name], needs) & self.selected & self._own_changes.keys():
+                text = f"Not updated: {listed(outdated)}, because {name} is stopped"
+                advice = f"Start it with `docker compose start {name}` if you want the update."
+                yield Omission(key=f"stopped {name}", text=text, advice=advice)
+
+    def _omissions_of(self, part: Sequence[str]) -> Iterator[Omission]:
+        """Yield each reason for which a part cannot be updated."""
+        subject = f"Not updated: {listed(part)}, because"
+        for name in part:
+            yield from self._about_images(name, subject)
+        if self._request.retry or self._own_changes.keys().isdisjoint(part):
+            return
+        if held := self._held(part):
+            containers = ((name, container) for name in part for container in self._deployed.get(name, ()))
+            broken = listed(name for name, each in containers if self._baseline(each) in (*_UNWELL, Baseline.FAILED))
+            advice = f"{broken} does not work. Repair it, or run `docker upgrade --retry`." if broken else ""
+            text = f"{subject} the new version of {listed(held)} was rolled back before"
+            yield Omission(key=HELD, text=text, advice=advice)
+        for name in part:
+            retry = f"If you mean that, run `docker upgrade --retry {name}`."
+            for path, old, new in self._switches(name) if name in self._own_changes else ():
+                if self._wanted[name].replicas and self._is_covered(old):
+                    old_name = self._facts.mounts.describe(old)
+                    text = (
+                        f"{subject} {path} of {name} would get {new.name if new else 'nothing'} instead of {old_name}"
+                    )
+                    yield _error(f"switch {name} {path}", text, retry)
+            for other, condition in self._wanted[name].depends_on.items():
+                is_awaited = condition == "service_healthy" and other not in self._own_changes
+                if is_awaited and any(self._baseline(each) in _UNWELL for each in self._deployed.get(other, ())):
+                    text = f"{subject} {name} waits for {other}, which is unhealthy and has no update"
+                    yield _error(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
+
+    def _about_images(self, name: str, subject: str) -> Iterator[Omission]:
+        request = self._request
+        advice = "See the output of `docker upgrade`."
+        if name in request.failed_pulls or name in request.failed_builds:
+            verb = "pulled" if name in request.failed_pulls else "built"
+            yield _error(f"image {name}", f"{subject} an image of {name} cannot be {verb}", advice)
+            return
+        for image, answer in self.images.answers(name):
+            if answer.problem:
+                problem = "is not in its registry" if answer.problem is Problem.MISSING else "cannot be looked up"
+                yield _error(f"image {name}", f"{subject} the image {image} {problem}", advice)
+            elif answer.at < answer.since + request.min_age and not (
+                parse(image).digest or self.images.runs(name, image)
+            ):
+                sighting = self._state.noted.tags.get(image)
+                text = f"{subject} the image {image} is too young until {utc_minute(answer.since + request.min_age)}"
+                if sighting and answer.at >= sighting.waiting_since + OVERDUE_AGES * request.min_age:
+                    advice = "That tag moves too often for `--min-age`. Choose another tag or a lower age."
+                    yield Omission(key=f"overdue {image}", text=text, advice=advice)
+                else:
+                    yield Omission(key=f"young {image}", text=text, is_warning=False)
+
+    def missing_images(self, name: str) -> list[str]:
+        """Return the names of a service's images that are neither here nor known from a registry."""
+        return sorted(image for image in self._wanted[name].images if not self.images.id_of(image))
+
+    def _held(self, part: Collection[str]) -> set[str]:
+        """Return the services of a part that would get a version which is held back, or an image of the same release.
+
+        A worker often has the image of its server, and runs the same migration on a database that it reaches by name.
+        """
+        held = {
+            name for name in self._own_changes if any(map(self._version_of(name).is_same, self._state.held_versions))
+        }
+        releases = set(map(self._new_release, held)) - {""}
+        return {name for name in part if name in held or self._new_release(name) in releases}
+
+    def _new_release(self, name: str) -> str:
+        """Return the source and version of a service's new image, or else its id; "" if it gets no new image."""
+        image_name = self._wanted[name].image
+        if name not in self._own_changes or self.images.runs(name, image_name):
+            return ""
+        image_id = self.images.id_of(image_name)
+        labels = image.labels if (image := self._views.images.get(image_id)) else {}
+        source, version = labels.get(SOURCE_LABEL), labels.get(VERSION_LABEL)
+        return f"{source} {version}" if source and version else image_id
+
+    def _is_covered(self, data: Data) -> bool:
+        return data in self._facts.mounts.writable and any(is_within(data, outer) for outer in self._facts.covered)
+
+    def _baseline(self, container: ContainerState) -> Baseline:
+        return baseline_of(container, self._facts.steady_since_ns)
+
+    # -- what refuses the run ------------------------------------------------------------------------------------------
+
+    def refusals(self) -> Iterator[Omission]:
+        """Yield each reason, apart from the data, for which the run must change nothing."""
+        for name, service in self._wanted.items():
+            if (value := service.labels.get(ON_FAILED_UPDATE_LABEL)) in ("rollback", "none"):
+                text = f"{name} has `{ON_FAILED_UPDATE_LABEL}: {value}`, but a failed upgrade now restores the data too"
+                advice = "Remove that label. If the data must not go back, also use `docker upgrade --no-rollback`."
+                yield _error(f"label {name}", text, advice)
+            if name in self.services and not self._request.dry_run and (missing := self.missing_images(name)):
+                text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
+                yield _error(f"image {name}", text, "Pull or build that image.")
+        paused_by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
+        is_network_replaced = any(
+            self._changed_network(container) for name in self.services for container in self._deployed.get(name, ())
+        )
+        for container in self.containers:
+            name = service_name(container.config.labels)
+            is_paused = container.status is Status.PAUSED and container.container_id not in paused_by_snapshots
+            if name in self.services and is_paused:
+                yield _error(f"paused {name}", f"{container.name} is paused", f"Run `docker unpause {container.name}`.")
+            is_staying = name not in self.services and container not in self.orphans
+            if is_network_replaced and is_staying and (network := self._changed_network(container)):
+                text = f"the network {network} would be created anew, but {name} uses it and is not updated"
+                yield _error(f"network {network}", text, "Take that change back until all its services can be updated.")
+        yield from self._about_other_writers()
+
+    def _about_other_writers(self) -> Iterator[Omission]:
+        mounts = self._facts.mounts
+        of_new = [mount.data for mount in mounts.all if self.changes.get(mount.service) == "new"]
+        shared = [data for data in self._facts.covered if any(is_within(other, data) for other in of_new)]
+        for name in (name for name in self._orphaned if name not in self.changes):
+            written = (mount.data for mount in mounts.all if mount.service == name and mount.is_writable)
+            if data := next((data for data in written if any(overlap(data, other) for other in shared)), None):
+                text = f"{name} is no longer in the Compose file, and a new service would share {data.name} with it"
+                yield _error(f"orphan {name}", text, f"Remove {name} with `docker upgrade --remove-orphans`.")
+        for container in self._views.containers:
+            labels = container.config.labels
+            is_running = (
+                is_one_off(labels) and owning_project(labels) == self._state.project and not is_stopped(container)
+            )
+            if is_running and any(writes_to(container, data, self._views) for data in self._facts.covered):
+                text = f"the command in {container.name} is running, and can write the project's data"
+                yield _error("one-off", text, "Wait for its end.")
+
+    def notes(self) -> Iterator[str]:
+        """Yield a sentence for each thing that the run does not compare or change."""
+        if unknown := [name for name in self.selected if self._wanted[name].replicas and not self._wanted[name].hash]:
+            yield f"Only the images of {listed(unknown)} were compared, because Compose computes the settings at `up`."
+        if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
+            yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
+        yield from self._facts.mounts.unmatched_labels()
+
+
+def _error(key: str, text: str, advice: str) -> Omission:
+    return Omission(key=key, text=text, advice=advice, exit_code=ExitCode.INCOMPLETE)

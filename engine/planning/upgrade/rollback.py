@@ -1,0 +1,154 @@
+"""Decides what a rollback brings back and which versions it holds back, and describes it for the user. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.aggregates.snapshot import volume_of
+from engine.aggregates.upgrade import Failure, Rollback, Upgrade, UpgradeState
+from engine.aggregates.values.container.compose import service_name
+from engine.aggregates.values.container.signals import SIGKILL, parse_signal
+from engine.aggregates.values.ids import short
+from engine.aggregates.values.upgrade import Baseline, Member
+from engine.aggregates.values.volume.folders import Volume, parse_data
+from engine.lib.clock import SECOND_NS
+from engine.planning.container.status import is_stopped
+from engine.planning.snapshot import writes_to
+from engine.planning.upgrade.members import state_of
+from engine.planning.upgrade.steps import Removals, changed_networks
+from engine.projections.views import Views
+
+UNATTENDED_NS_MAX = 3600 * SECOND_NS
+
+
+def rollback_of(
+    upgrade: Upgrade, present: Sequence[Member], restore: Sequence[str], by: Cause, views: Views
+) -> Rollback:
+    """Return a rollback from the `present` containers to before an upgrade, which restores the given snapshots."""
+
+    def wanted(member: Member) -> Member:
+        is_other_job = member.baseline is Baseline.SUCCEEDED and member.service not in upgrade.services
+        return replace(member, baseline=Baseline.STOPPED) if is_other_job else member  # It must not run once more.
+
+    volumes = (data.name for data in map(parse_data, map(volume_of, restore)) if isinstance(data, Volume))
+    return Rollback(
+        number=upgrade.number,
+        by=Cause(actor=by.actor, correlation=by.correlation),
+        wanted=tuple(map(wanted, upgrade.members)),
+        former=tuple(present),
+        restore=tuple(restore),
+        new_volumes=tuple(filter(views.volumes.is_gone, volumes)),
+    )
+
+
+def after_failure(rollback: Rollback, state: UpgradeState, failure: Failure) -> Rollback:
+    """Add the failure of the open upgrade to its rollback, and the versions to hold back.
+
+    These are the versions of the changed services that have failed, or else of all changed ones. If the new version may
+    not be the cause, they are held back only the second time in a row.
+    """
+    upgrade = state.open
+    assert upgrade is not None
+    versions = tuple(version for version in upgrade.versions if version.service in failure.services) or upgrade.versions
+    has_worked = set(upgrade.services) - upgrade.broken_services
+    is_elsewhere = bool(failure.services) and has_worked.isdisjoint(failure.services)
+    if not (failure.is_interruption or is_elsewhere):
+        return replace(rollback, failure=failure, held_versions=versions)
+    repeated = tuple(version for version in versions if any(map(version.is_same, state.suspected_versions)))
+    suspected = tuple(version for version in versions if version not in repeated)
+    return replace(rollback, failure=failure, held_versions=repeated, suspected_versions=suspected)
+
+
+def may_have_written(upgrade: Upgrade, containers: Sequence[ContainerState], *, are_starts_known: bool) -> bool:
+    """Return whether a new container or a hook may have run since the snapshot.
+
+    Compose removes a hook's container, so with hooks the creation of a new container counts. Without
+    `are_starts_known`, as after a power cut, so does a start that is recorded as failed.
+    """
+    new = [state for state in containers if state.container_id not in upgrade.container_ids]
+    has_run = any(
+        upgrade.has_hooks
+        or state.has_been_started
+        or state.exits
+        or state.starting
+        or (state.run and not are_starts_known)
+        for state in new
+    )
+    return has_run and upgrade.snapshot_at > 0
+
+
+def killed_writers(upgrade: Upgrade, stopped: Iterable[ContainerState], views: Views) -> tuple[str, ...]:
+    """Return the services that write saved data, and were killed because they did not end at their stop signal."""
+    was_up = {member.container_id for member in upgrade.members if member.was_up}
+    saved = list(map(parse_data, upgrade.saved_data))
+
+    def was_killed(state: ContainerState) -> bool:
+        is_meant = parse_signal(state.config.stop_signal or "TERM") == SIGKILL or state.config.stop_timeout == 0
+        return state.container_id in was_up and state.exit_code == 128 + SIGKILL and not is_meant
+
+    killed = (state for state in stopped if was_killed(state) and any(writes_to(state, data, views) for data in saved))
+    return tuple(sorted({service_name(state.config.labels) for state in killed}))
+
+
+def has_run_unattended(upgrade: Upgrade, containers: Sequence[ContainerState], engine_started_at: int) -> bool:
+    """Return whether new containers have run for so long before this engine's start that their data must stay."""
+
+    def ran_until(state: ContainerState) -> int:
+        has_outlived_engine = state.alive and state.started_at < engine_started_at - UNATTENDED_NS_MAX
+        return engine_started_at if has_outlived_engine else state.track_record.last_exit_at
+
+    new = (state for state in containers if state.container_id not in upgrade.container_ids)
+    return any(ran_until(state) > upgrade.snapshot_at + UNATTENDED_NS_MAX for state in new)
+
+
+def were_replaced_by_others(state: UpgradeState, target: Upgrade, present: Collection[str]) -> bool:
+    """Return whether a client other than `docker upgrade` has created containers since an upgrade."""
+    is_changed_since_last = not set(state.container_ids).issuperset(present)
+    return is_changed_since_last or any(
+        each.follows_other_changes for each in state.kept if each.number > target.number
+    )
+
+
+def actions(rollback: Rollback, removals: Removals, running: Sequence[ContainerState], views: Views) -> Iterator[str]:
+    """Yield what a rollback does to containers and networks, such as "remove shop-web-2". `running` run after it."""
+    former = {member.role: member for member in rollback.former}
+    running_ids = {state.container_id for state in running}
+    for member in rollback.wanted:
+        present = former.pop(member.role, None)
+        state = views.containers.get(member.container_id)
+        if present is None or state is None:
+            image = short(member.images[0].removeprefix("sha256:"))
+            is_same_image = present is not None and present.images == member.images
+            how = "its former settings" if is_same_image else f"the image {image}"
+            yield f"replace {member.name} by the container with {how}" if present else f"restore {member.name}"
+        elif state.container_id in running_ids and (is_stopped(state) or state in removals.stop):
+            yield f"{'start' if is_stopped(state) else 'restart'} {member.name}"
+        elif state in removals.stop:
+            yield f"stop {member.name}"
+    yield from (f"remove {member.name}" for member in former.values())
+    replaced = changed_networks(rollback.wanted, views)
+    for name in (network.settings.name for network in removals.networks):
+        yield f"{'replace' if name in replaced else 'remove'} network {name}"
+
+
+def warnings(rollback: Rollback, removals: Removals, views: Views) -> Iterator[str]:
+    """Yield a sentence for each change that a rollback does not take back."""
+    for name in sorted(changed_networks(rollback.wanted, views) - {each.settings.name for each in removals.networks}):
+        yield f"The network {name} keeps its newer settings, because it is external or other containers use it."
+    present = {member.role: views.containers.get(member.container_id) for member in rollback.former}
+    for member in rollback.wanted:
+        for volume in filter(None, map(views.volumes.get, member.volumes)):
+            if volume.created_at != member.volumes[volume.name] and volume.name not in rollback.restored_volumes:
+                yield f"The volume {volume.name} was removed and created again after that upgrade."
+        old, new = (_sources(state) for state in (state_of(member, views), present.get(member.role)))
+        for path in sorted(path for path in old.keys() & new.keys() if old[path] != new[path]):
+            yield f"{path} of {member.name} goes back to {old[path]}. The newer data stays in {new[path]}."
+
+
+def _sources(state: ContainerState | None) -> dict[str, str]:
+    mounts = state.mounts if state else ()
+    return {point.destination: point.name or point.source for point in mounts if point.type in ("bind", "volume")}

@@ -1,0 +1,79 @@
+"""Keeps the record of a project's tags in their registries, from which `--min-age` takes their ages. Pure."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.upgrade import Sighting
+from engine.projections.images import Images
+
+TIME_NS_MAX = 1 << 62
+"""Bounds what a client sends, so that the sum of two such values is still a date."""
+
+
+class Problem(enum.Enum):
+    """Why a registry has given no digest."""
+
+    MISSING = "missing"
+    UNREACHABLE = "unreachable"
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What a registry has said about the name of an image. Times are in ns.
+
+    Attributes:
+        digest: The name's digest. If the registry is unreachable, that of the last sighting, or "".
+        since: When the name was first seen with it.
+        at: When the registry was asked.
+    """
+
+    digest: str = ""
+    problem: Problem | None = None
+    since: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
+    at: int = 0
+
+
+def answer_of(result: str | Problem, last: Sighting | None, now_ns: int) -> Answer:
+    """Combine a registry's digest for a tag, or its problem, with the last sighting of that tag."""
+    if not isinstance(result, Problem):
+        return Answer(digest=result, since=last.since if last and last.digest == result else now_ns, at=now_ns)
+    if last and result is Problem.UNREACHABLE:
+        return Answer(digest=last.digest, problem=result, since=last.since, at=now_ns)
+    return Answer(problem=result, at=now_ns)
+
+
+def sightings_after(
+    answers: Mapping[str, Answer], before: Mapping[str, Sighting], names: Collection[str], running: Collection[str]
+) -> dict[str, Sighting]:
+    """Return the record after a check.
+
+    Args:
+        answers: The answers of the registries, by the names of images.
+        before: The record so far.
+        names: The names of images in the Compose file. Only the tags among them are recorded.
+        running: The digests of the images that the project runs.
+    """
+    sightings = dict(before)
+    for name, answer in answers.items():
+        last = before.get(name)
+        waiting_since = last.waiting_since if last and last.digest not in running else answer.since
+        sightings[name] = Sighting(digest=answer.digest, since=answer.since, waiting_since=waiting_since)
+    return {name: last for name, last in sightings.items() if name in names and last.digest and not parse(name).digest}
+
+
+def pinned(name: str, digest: str) -> str:
+    """Return the name of an image with a digest in place of its tag."""
+    return str(replace(parse(name), tag="", digest=digest))
+
+
+def digests_of(image_ids: Iterable[ImageID], images: Images) -> dict[str, ImageID]:
+    """Return these images by the digests that they have had in registries."""
+    states = filter(None, map(images.get, image_ids))
+    return {source.partition("@")[2]: state.image_id for state in states for source in sorted(images.sources_of(state))}

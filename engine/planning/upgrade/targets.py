@@ -1,0 +1,148 @@
+"""Chooses the upgrade that `docker rollback` takes back, and decides what must be kept for rollbacks. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from engine.aggregates.decider import Command
+from engine.aggregates.kept import KeptState, ObjectKey, ObjectKind
+from engine.aggregates.upgrade import DropUpgrade, ForgetProject, Upgrade, UpgradeState
+from engine.aggregates.values.container.compose import PROJECT_LABEL, owning_project
+from engine.aggregates.values.upgrade import Member
+from engine.aggregates.values.volume.folders import Folder, parse_data
+from engine.config.daemon import DaemonConfig
+from engine.projections.views import Views
+
+
+def default_target(state: UpgradeState, *, with_data: bool = False) -> Upgrade | None:
+    """Return the upgrade that `docker rollback` takes back without `--to`, or None.
+
+    That is the last one that was kept, with two exceptions. While a failure lasts, it is the first that has failed.
+    And `--with-data` after a rollback without data completes that rollback.
+    """
+    if with_data and (unrestored := state.numbered(state.unrestored)):
+        return unrestored
+    if state.breakage and (failed := state.numbered(state.breakage.number)):
+        return failed
+    return next((upgrade for upgrade in reversed(state.kept) if not upgrade.is_taken_back), None)
+
+
+def protected(state: UpgradeState) -> list[Upgrade]:
+    """Return the upgrades that are never dropped, and whose containers are kept however little space is free."""
+    return list(filter(None, (state.open, default_target(state), state.numbered(state.unrestored))))
+
+
+def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) -> list[Command]:
+    """Return the commands that drop the oldest upgrades beyond the limit, or all of a project that has expired."""
+    if state.is_locked:
+        return []
+    if (expires_at := expiry_of(state, views, config)) is not None and expires_at <= now_ns:
+        return [ForgetProject(project=state.project)]
+    others = [upgrade for upgrade in state.kept if upgrade not in protected(state)]
+    reason = f"only {config.deployments_kept} are kept besides the last one"
+    surplus = others[: max(0, len(others) - config.deployments_kept)]
+    return [DropUpgrade(project=state.project, number=upgrade.number, reason=reason) for upgrade in surplus]
+
+
+def expiry_of(state: UpgradeState, views: Views, config: DaemonConfig) -> int | None:
+    """Return when the upgrades of a removed project expire, which is when undo forgets its last container (ns).
+
+    None means that it has containers, or that its last upgrade has failed and may have damaged data that still exists.
+    """
+    if has_containers(state, views):
+        return None
+    last = next(reversed(views.kept.of_scope(state.scope).values()), None)
+    if last is None:
+        return 0
+    target = default_target(state)
+    damaged = map(parse_data, target.saved_data if target and target.has_failed else ())
+    if any(isinstance(data, Folder) or views.volumes.get(data.name) for data in damaged):
+        return None
+    return min(last.until, last.at + config.undo.keep_for_ns)
+
+
+def has_containers(state: UpgradeState, views: Views) -> bool:
+    return state.is_locked or bool(views.containers.of_scope(state.scope))
+
+
+def protected_members(state: UpgradeState) -> Iterator[Member]:
+    """Yield the containers from before the protected upgrades, and those of a rollback in progress."""
+    yield from (member for upgrade in protected(state) for member in upgrade.members)
+    if state.rollback is not None:
+        yield from (*state.rollback.wanted, *state.rollback.former)
+
+
+def protected_objects(views: Views) -> set[ObjectKey]:
+    """Return the objects that undo must keep, however little space is free."""
+    return objects_of(member for state in views.upgrades for member in protected_members(state))
+
+
+def rollback_objects(states: Iterable[UpgradeState]) -> set[ObjectKey]:
+    """Return the objects that undo must keep for any rollback. A removed volume is kept only for a protected one."""
+    objects: set[ObjectKey] = set()
+    for state in states:
+        needed = objects_of(member for upgrade in state.kept for member in upgrade.members)
+        objects.update((kind, key) for kind, key in needed if kind is not ObjectKind.VOLUME)
+        objects.update(objects_of(protected_members(state)))
+    return objects
+
+
+def objects_in_progress(state: UpgradeState, views: Views) -> set[ObjectKey]:
+    """Return the objects that an upgrade or a rollback works with. Between its steps, nothing may refer to them."""
+    objects = objects_of(protected_members(state))
+    versions = state.open.versions if state.open else ()
+    objects.update((ObjectKind.IMAGE, image_id) for version in versions for image_id in version.images.values())
+    for container in views.containers:
+        if owning_project(container.config.labels) == state.project:
+            objects.add((ObjectKind.CONTAINER, container.container_id))
+    networks = (each for each in views.networks if each.settings.labels.get(PROJECT_LABEL) == state.project)
+    objects.update((ObjectKind.NETWORK, network.network_id) for network in networks)
+    volumes = (each for each in views.volumes if each.labels.get(PROJECT_LABEL) == state.project)
+    objects.update((ObjectKind.VOLUME, volume.name) for volume in volumes)
+    return objects
+
+
+def objects_of(members: Iterable[Member]) -> set[ObjectKey]:
+    objects: set[ObjectKey] = set()
+    for member in members:
+        objects.add((ObjectKind.CONTAINER, member.container_id))
+        objects.update((ObjectKind.IMAGE, image_id) for image_id in member.images)
+        objects.update((ObjectKind.NETWORK, attachment.network_id) for attachment in member.networks)
+        objects.update((ObjectKind.VOLUME, name) for name in member.volumes)
+    return objects
+
+
+def records_of(objects: set[ObjectKey], views: Views) -> dict[ObjectKey, KeptState]:
+    """Return the last removal of each object, except for volumes and images that exist again."""
+    records = {}
+    for record in views.kept.listed() if objects else ():
+        removed = record.removed
+        if removed.image is not None and not (removed.image.deleted and views.images.is_gone(removed.key)):
+            continue
+        is_replaced = removed.kind is ObjectKind.VOLUME and not views.volumes.is_gone(removed.key)
+        if (removed.kind, removed.key) in objects and not is_replaced:
+            records[removed.kind, removed.key] = record
+    return records
+
+
+def snapshots_of(state: UpgradeState) -> list[str]:
+    """Return the references of the snapshots that a project's rollbacks may need."""
+    return [reference for upgrade in (state.open, *state.kept) if upgrade for reference in upgrade.snapshots]
+
+
+def projects_needing(views: Views) -> dict[str, str]:
+    """Return the undo records that existing projects need for a rollback: record id -> project name."""
+    names: dict[ObjectKey, str] = {}
+    for state in views.upgrades:
+        if has_containers(state, views):
+            names |= dict.fromkeys(rollback_objects([state]), state.project)
+    return {record.kept_id: names[key] for key, record in records_of(set(names), views).items()}
+
+
+def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[str]:
+    """Yield a warning for each removed project whose snapshots go when undo forgets these records."""
+    forgotten = {record.kept_id for record in records}
+    for state in views.upgrades:
+        is_ending = not has_containers(state, views) and views.kept.of_scope(state.scope).keys() <= forgotten
+        if is_ending and (snapshots := ", ".join(filter(views.snapshots.ready, snapshots_of(state)))):
+            yield f"the upgrades of {state.project} end with its last containers, and no longer keep {snapshots}"

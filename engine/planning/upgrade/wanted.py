@@ -1,0 +1,168 @@
+"""What `docker upgrade` is to deploy, and which images the names in its Compose file stand for. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+
+from engine.aggregates.upgrade import UpgradeState
+from engine.aggregates.values.container.compose import service_name
+from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.image.reference import parse
+from engine.lib.errors import Rejected
+from engine.planning.upgrade.tags import TIME_NS_MAX, Answer, digests_of, pinned
+from engine.projections.containers import images_of
+from engine.projections.views import Views
+
+_Duration = Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)]
+
+
+class WantedMount(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A volume or a bind of a service.
+
+    Attributes:
+        source: The name of the volume or the path on the host; "" for an anonymous volume.
+        driver: The driver with which Compose would create the volume.
+        options: The options with which it would.
+    """
+
+    source: str = ""
+    is_writable: bool = True
+    driver: str = ""
+    options: dict[str, str] = {}
+
+
+class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A service as the Compose file has it.
+
+    Attributes:
+        hash: The label `config-hash` that its containers would get; "" if that cannot be known before `up`.
+        replicas: The number of its containers, which is 0 for a provider.
+        mounted_images: The sources of its mounts of the type `image`.
+        hook_images: The image of each of its `pre_start` hooks.
+        mounts: Its volumes and binds, by their paths in the container.
+        networks: The keys of its networks in the file.
+        depends_on: The condition for each service that it depends on, such as `service_healthy`.
+        shares_with: The services whose namespaces or volumes it uses. Compose replaces it together with them.
+        labels: Its labels that begin with `ishmael.`.
+        refreshed: The names of those images that `docker compose pull` always pulls.
+        required: The names of those that are pulled only if they are missing.
+    """
+
+    hash: str = ""
+    image: str = ""
+    replicas: int = 1
+    mounted_images: tuple[str, ...] = ()
+    hook_images: tuple[str, ...] = ()
+    mounts: dict[str, WantedMount] = {}
+    networks: tuple[str, ...] = ()
+    depends_on: dict[str, str] = {}
+    shares_with: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    refreshed: tuple[str, ...] = ()
+    required: tuple[str, ...] = ()
+
+    @property
+    def images(self) -> set[str]:
+        return {self.image, *self.mounted_images, *self.hook_images} if self.replicas else set()
+
+
+class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What `docker upgrade` is to deploy. Durations are in ns.
+
+    Attributes:
+        services: The services of the active profiles.
+        networks: Compose's hash of each network that it manages, by the network's key in the file.
+        inactive: The services of inactive profiles.
+        files: The absolute paths of the Compose files that the user has named.
+        only: Update only the parts of these services, if there are any.
+        failed_pulls: The services with an image that could not be pulled.
+        failed_builds: The services whose image could not be built.
+        retry: Also update what would be left out for a reason that only the user can judge.
+        timeout: The time that the new version gets; 0 for the default.
+        min_age: For how long a tag must have had its digest; 0 to hold nothing back.
+        answers: The answers of the registries, by the names of images in the file.
+    """
+
+    services: dict[str, WantedService] = {}
+    networks: dict[str, str] = {}
+    inactive: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
+    only: tuple[str, ...] = ()
+    failed_pulls: tuple[str, ...] = ()
+    failed_builds: tuple[str, ...] = ()
+    retry: bool = False
+    remove_orphans: bool = False
+    no_rollback: bool = False
+    dry_run: bool = False
+    timeout: _Duration = 0
+    min_age: _Duration = 0
+    answers: dict[str, Answer] = {}
+
+
+class WantedImages:
+    """The images of a request. A name means the digest in its answer, if it has one, and otherwise the local image.
+
+    Attributes:
+        deployed: The ids of the images that each service runs or mounts now.
+        running_digests: The digests that those images have had in registries.
+    """
+
+    def __init__(self, state: UpgradeState, request: UpgradeRequest, views: Views) -> None:
+        self._request = request
+        self._images = views.images
+        self.deployed: dict[str, set[str]] = {}
+        for container in views.containers.of_scope(state.scope):
+            self.deployed.setdefault(service_name(container.config.labels), set()).update(images_of(container))
+        running = digests_of(map(ImageID, set[str]().union(*self.deployed.values())), views.images)
+        self.running_digests = running.keys()
+        held = {digest: image_id for version in state.held_versions for digest, image_id in version.digests.items()}
+        self._by_digest = held | running
+
+    def id_of(self, name: str) -> str:
+        """Return the id of the image that a name means, or its digest if it is not pulled yet; "" if it is unknown."""
+        digest = self._request.answers.get(name, Answer()).digest
+        image = self._images.lookup(pinned(name, digest) if digest else name)
+        return self._by_digest.get(digest) or (image.image_id if image else digest)
+
+    def runs(self, service: str, name: str) -> bool:
+        """Return whether a service already has the image that a name means."""
+        return self.id_of(name) in self.deployed.get(service, ())
+
+    def to_ask(self, services: Iterable[str]) -> set[str]:
+        """Return the names about which the registries are asked for these services.
+
+        With a minimum age that includes a tag which no pull would refresh, if somebody else has moved it.
+        """
+        names: set[str] = set()
+        for service in services:
+            wanted = self._request.services[service]
+            names.update(wanted.refreshed)
+            for name in wanted.required:
+                if not self.id_of(name) or (self._request.min_age and not self.runs(service, name)):
+                    names.add(name)
+        return set(filter(_is_in_registry, names))
+
+    def answers(self, service: str) -> list[tuple[str, Answer]]:
+        """Return the names of a service's images about which a registry was asked, each with the answer."""
+        answers = self._request.answers
+        return [(name, answers[name]) for name in sorted(self._request.services[service].images & answers.keys())]
+
+    def pins(self, service: str) -> dict[str, str]:
+        """Return the names of a service's images that have answers, each with the name by which it is pulled."""
+        return {name: pinned(name, answer.digest) for name, answer in self.answers(service) if answer.digest}
+
+    def pulled(self, service: str) -> set[str]:
+        """Return the ids of the images that were pulled for a service, and that it does not run yet."""
+        names = {*self._request.services[service].refreshed, *self.pins(service)}
+        return {self.id_of(name) for name in names if not self.runs(service, name)}
+
+
+def _is_in_registry(name: str) -> bool:
+    """Return whether a text can name an image in a registry. A Compose file may also have the id of a local one."""
+    try:
+        return not parse(name).looks_like_id
+    except Rejected:
+        return False

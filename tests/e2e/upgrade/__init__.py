@@ -1,0 +1,1 @@
+"""`docker upgrade` and `docker rollback`, with the real CLI and Compose."""

@@ -1,0 +1,98 @@
+"""The guides "Update without fear" and "Back up a Compose project", with the commands of the units in deploy/."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.clients.compose import install_plugin
+from tests.support.engine import ROOT, Engine, running_engine
+from tests.support.guides import Guide
+from tests.support.images import busybox_layer, image_of
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import TestRegistry, running_registry, tool
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+GOOD = "[ -e /config/pages ] || echo Welcome > /config/pages; exec sleep 1000"
+BAD = "echo damaged > /config/pages; echo cannot migrate; exit 1"
+
+
+def as_script(unit: str) -> str:
+    """Return what systemd would run for the instance `wiki` of a unit, without its optional files."""
+    prefixes = {"WorkingDirectory": "cd ", "EnvironmentFile": "set -a; . ", "ExecStart": ""}
+    text = (ROOT / "deploy" / unit).read_text().replace("%i", "wiki").replace("\\\n", " ").replace("$$", "$")
+    settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
+    required = ((key, value) for key, value in settings if key in prefixes and not value.startswith("-"))
+    return "(" + "; ".join(prefixes[key] + value for key, value in required) + ")"
+
+
+def publish(registry: TestRegistry, version: str, command: str) -> None:
+    image = image_of(busybox_layer(), Cmd=["sh", "-c", command], Labels={"org.opencontainers.image.version": version})
+    registry.push("wiki", "latest", image)
+
+
+def install_clients(engine: Engine) -> None:
+    install_cli_plugins(engine)
+    install_plugin(engine)
+
+
+def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> None:
+    folder = tmp_path / "wiki"
+    waits = ("--dependency-timeout=5", "--deployment-observation=2")
+    with running_engine(*waits) as engine, standing_in(engine.name), running_registry(tmp_path / "hub") as registry:
+        install_clients(engine)
+
+        def run_timer(options: str = "") -> str:
+            script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
+            environment = engine.environment | {"OPTIONS": options}
+            return subprocess.check_output(["bash", "-ec", f"{script} 2>&1"], env=environment, text=True)
+
+        replace = {"registry.example.com": registry.address, "/srv/wiki": folder}
+        with Guide("guides/updates.md", tmp_path, replace) as guide:
+            publish(registry, "1.0", GOOD)
+            guide.run(engine, "Update a project")
+            first = engine.json("/containers/wiki-wiki-1/json")["Id"]
+            assert "No container of the Compose project wiki has failed." in engine.out("why", "wiki")
+            assert "no object named" in engine.replay("show", "wiki").stderr
+            publish(registry, "1.1", GOOD)
+            assert "A run would update wiki" in run_timer("--dry-run")
+            assert "is too young" in run_timer("--min-age 3d")
+            guide.run(engine, "A good release")
+            publish(registry, "1.2", BAD)
+            guide.run(engine, "A bad release")
+            explanation = engine.out("why", "wiki")
+            assert re.search(rf"last output +cannot migrate.*snapshot +{folder}/config.*held back", explanation, re.S)
+            assert "the engine rolled wiki back with its data" in engine.out("why", "wiki-wiki-1")
+            assert "was rolled back before" in run_timer("--timeout 1h")
+            guide.run(engine, "Go back later")
+        assert engine.json("/containers/wiki-wiki-1/json")["Id"] == first
+        assert engine.replay("verify").returncode == 0
+
+
+def test_a_backup_moves_the_data_to_another_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(tool('restic')).parent}")
+    cache = {"RESTIC_CACHE_DIR": str(tmp_path / "cache")}
+    with running_engine() as engine, standing_in(engine.name), running_registry(tmp_path / "hub") as registry:
+        install_clients(engine)
+        publish(registry, "1.0", GOOD)
+        replace = {
+            "systemctl start ishmael-backup@wiki.service": as_script("ishmael-backup@.service"),
+            "sftp:backup@example.com:wiki": tmp_path / "repository",
+            "registry.example.com": registry.address,
+            "/etc/restic": tmp_path / "restic",
+            "/srv/wiki": tmp_path / "wiki",
+        }
+        with Guide("guides/project-backups.md", tmp_path, replace) as guide:
+            guide.run(engine, "Name the folders", "Back up every night", **cache)
+            shutil.move(tmp_path / "wiki/config", tmp_path / "lost")
+            with running_engine() as other:
+                install_clients(other)
+                image = image_of(busybox_layer(), Cmd=["sleep", "1000"])
+                other.post("/images/load?quiet=1", image.docker_archive(f"{registry.address}/wiki:latest"))
+                guide.run(other, **cache)

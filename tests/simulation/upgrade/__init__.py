@@ -1,0 +1,1 @@
+"""`docker upgrade` and `docker rollback` on a simulated engine."""

@@ -1,0 +1,3 @@
+from tests.simulation.upgrade.shop import tell
+
+__all__ = ["tell"]

@@ -1,0 +1,1 @@
+"""Projects for the tests of `docker upgrade`."""

@@ -1,0 +1,3 @@
+from tests.support.parts.views import views
+
+__all__ = ["views"]
