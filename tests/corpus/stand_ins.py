@@ -53,6 +53,7 @@ _CONFIGS: dict[str, dict[str, Any]] = {
     "plain": {},
 }
 """What real images of each kind declare."""
+_ENVIRONMENT = ["PATH=/usr/local/bin:/usr/bin:/bin"]
 _FOLDERS = {"config": "root", "app": "node", "data": "node", "var/lib/postgresql/data": "postgres"}
 
 
@@ -69,16 +70,22 @@ def known_user(user: str) -> str:
 
 
 def load_stand_ins(daemon: Daemon) -> None:
-    environment = ["PATH=/usr/local/bin:/usr/bin:/bin"]
-    common = {"Entrypoint": [PROGRAM], "Cmd": ["serve"], "Env": environment}
-    layers = busybox_layer(), _layer({PROGRAM: _MAIN, "/stand-in/index.html": "answers\n"})
-    images = {f"stand-in:{kind}": image_of(*layers, **common, **config) for kind, config in _CONFIGS.items()}
+    for kind in _CONFIGS:
+        load_release(daemon, f"stand-in:{kind}", "")
     programs = {"/bin/sh": _SHELL, "/bin/bash": _SHELL, "/stand-in/make": _MAKE, "/usr/bin/env": "#!/bin/env env\n"}
     stubs = {f"/usr/bin/{name}": "#!/bin/ash\n" for name in _STUBS}
-    images[BUILD_BASE] = image_of(busybox_layer(), _layer(programs | stubs), Env=environment)
-    for name, image in images.items():
-        status, answer = daemon.request("POST", "/images/load", image.docker_archive(name))
-        assert status == 200, answer
+    image = image_of(busybox_layer(), _layer(programs | stubs), Env=_ENVIRONMENT)
+    status, answer = daemon.request("POST", "/images/load", image.docker_archive(BUILD_BASE))
+    assert status == 200, answer
+
+
+def load_release(daemon: Daemon, name: str, first: str) -> None:
+    """Load a stand-in, such as `stand-in:root`, whose program begins with the shell commands `first`."""
+    program = _MAIN.replace("\n", f"\n{first}\n", 1) if first else _MAIN
+    layers = busybox_layer(), _layer({PROGRAM: program, "/stand-in/index.html": "answers\n"})
+    image = image_of(*layers, Entrypoint=[PROGRAM], Cmd=["serve"], Env=_ENVIRONMENT, **_CONFIGS[name.partition(":")[2]])
+    status, answer = daemon.request("POST", "/images/load", image.docker_archive(name))
+    assert status == 200, answer
 
 
 def _layer(programs: dict[str, str]) -> bytes:

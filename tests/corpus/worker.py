@@ -325,7 +325,7 @@ def _create(path: Path, kind: str) -> None:
             _create(path / "node0", "device")
 
 
-def main() -> None:
+def serve(worker_type: type[Worker]) -> None:
     writable = [path for path in MACHINE if not os.statvfs(path).f_flag & os.ST_RDONLY]
     if writable:
         sys.exit(f"this is not an isolated host: {', '.join(writable)} can be written")
@@ -333,7 +333,7 @@ def main() -> None:
     # A client that cannot start here would fail alike with both daemons, which counts as no difference.
     for client in setup.clients.values():
         subprocess.run([client, "--help"], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
-    worker = Worker(setup)
+    worker = worker_type(setup)
     for line in sys.stdin.buffer:
         outcome = worker.run(msgspec.json.decode(line, type=Case))
         sys.stdout.buffer.write(msgspec.json.encode(outcome) + b"\n")
@@ -341,4 +341,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    serve(Worker)
