@@ -154,6 +154,20 @@ def test_no_other_file_system_can_be_mounted_over_proc(engine: Engine, tmp_path:
     engine.cli("rm", "-f", *engine.out("ps", "-aq").split())
 
 
+@OWN_PROTECTION
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["/proc", "/"])
+def test_no_link_of_an_image_leads_a_default_mount_over_proc_or_the_root(engine: Engine, target: str) -> None:
+    """Each default mount and mask becomes a link, and each of its parents a volume, which brings that link along."""
+    paths = "/proc /sys /sys/fs/cgroup /sys/firmware /dev /dev/pts /dev/shm /dev/mqueue /etc/hosts /etc/resolv.conf"
+    mounts = 'awk \'$5 == "/proc" || $5 == "/" {print $5}\' /proc/self/mountinfo | sort | xargs; cat /proc/1/comm'
+    for path in map(Path, paths.split()):
+        load(engine, "linked", layer(entry(str(path)[1:], tarfile.SYMTYPE, target)))
+        for volumes in ({}, *({str(parent): {}} for parent in path.parents[:-1])):
+            seen = attempt(engine, "sh", "-c", f"{mounts}; true", Image="linked", Volumes=volumes)
+            assert seen in (None, "/ /proc\nsh\n"), (path, volumes)
+
+
 def test_a_mount_point_that_is_swapped_for_a_link_stays_inside(engine: Engine, tmp_path: Path) -> None:
     """CVE-2021-30465: a second volume is mounted below a first one, in which another container replaces the
     directory."""

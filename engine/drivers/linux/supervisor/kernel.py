@@ -351,8 +351,8 @@ def move_mount(tree_fd: int, target_fd: int) -> None:
     _call("move_mount", tree_fd, b"", target_fd, b"", MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH)
 
 
-def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]]) -> int:
-    """Return a detached mount of a new file system.
+def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]], attributes: int = 0) -> int:
+    """Return a detached mount of a new file system, with attributes such as MOUNT_ATTR_RDONLY.
 
     The options are set one by one, so their total size is not limited to a page.
     """
@@ -364,7 +364,7 @@ def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]]) -> int:
             else:
                 _call("fsconfig", context, 0, key, None, 0)
         _call("fsconfig", context, 6, None, None, 0)
-        return _call("fsmount", context, 1, 0)
+        return _call("fsmount", context, 1, attributes)
     finally:
         os.close(context)
 

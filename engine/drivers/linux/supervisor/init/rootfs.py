@@ -3,10 +3,10 @@
 Owns: the overlay, mounts in order, /dev, pivot_root, masked and read-only paths. The input is a plan of numbers and
 bytes (engine/drivers/linux/runtime/plan.py).
 
-Each path inside the container is resolved with openat2(RESOLVE_IN_ROOT), and mounts go through its descriptor, so that
-a symbolic link in an image cannot move a mount outside the container's root. No path is resolved twice, because another
-container could replace it in a shared volume meanwhile (CVE-2021-30465). Files that are mounted over others are checked
-to be what their name says (CVE-2025-31133).
+Every mount is first made detached, with its final flags, and then attached by `_attach_checked`. Its destination is
+resolved once, with openat2(RESOLVE_IN_ROOT), so that a symbolic link in an image cannot move it outside the container's
+root, and another container cannot replace the path in a shared volume meanwhile (CVE-2021-30465). Files that are
+mounted over others are checked to be what their name says (CVE-2025-31133).
 """
 
 from __future__ import annotations
@@ -33,12 +33,18 @@ ATTRIBUTES = 0b1111
 PROC_MOUNTS = frozenset(
     b"/proc/" + name
     for name in (
-        b"cpuinfo", b"diskstats", b"meminfo", b"stat", b"swaps", b"uptime", b"loadavg", b"slabinfo", b"net/dev",
+        b"cpuinfo", b"diskstats", b"meminfo", b"stat", b"swaps", b"uptime", b"loadavg", b"slabinfo",
         b"sys/kernel/ns_last_pid", b"sys/crypto/fips_enabled",
     )
 )  # fmt: skip
 """Only these files below /proc may be mount points. Otherwise a fake file could receive data that is meant for the
 kernel, such as a security label (CVE-2019-16884, CVE-2019-19921). Source: runc libcontainer/rootfs_linux.go."""
+KERNEL_FILESYSTEMS = ("proc", "sysfs", "cgroup")
+"""No link may lead these elsewhere, because masks and security profiles know them by their paths."""
+SUPERBLOCK_FLAGS = ((kernel.MS_RDONLY, b"ro"), (16, b"sync"), (64, b"mand"), (128, b"dirsync"))
+"""Flags of mount(2), with their names for fsconfig(2)."""
+MS_NOATIME, MS_NODIRATIME = 1 << 10, 1 << 11
+ATTR_NOATIME, ATTR_STRICTATIME, ATTR_NODIRATIME = 0x10, 0x20, 0x80
 PROC_ROOT_INODE = 1
 NULL_DEVICE = os.makedev(1, 3)
 DEVICE_LINKS = (
@@ -250,30 +256,64 @@ def mount_one(
         sources: The mount in which an entry with `from_sources` has its subpath.
         tree: The source of a bind, if it has been copied already.
     """
-    destination = os.fsencode(entry["destination"])
     try:
-        if tree >= 0:
-            _mount_bind(root_fd, entry, destination, tree, uids)
-        elif entry["type"] == "bind":
-            is_shifted = user_namespace >= 0 and entry["shifted"]
-            if "id_map" in entry:
-                tree = _id_mapped_source(entry)
-            elif entry["from_sources"]:
-                tree = _clone_beneath(sources, os.fsencode(entry["subpath"]), recursive=False)
-                if is_shifted:
-                    kernel.shift_owners(tree, user_namespace, recursive=False)
-            else:
-                tree = (
-                    _shifted_bind_source(root_fd, entry, user_namespace) if is_shifted else _bind_source(root_fd, entry)
-                )
-            _mount_bind(root_fd, entry, destination, tree, uids)
-        elif entry["type"] == "cgroup":
-            _mount_cgroups(root_fd, entry, destination, uids)
-        else:
-            _mount_filesystem(root_fd, entry, destination, label.encode(), uids)
+        if tree < 0 and entry["type"] == "bind":
+            tree = _bind_tree(root_fd, entry, user_namespace, sources)
+        elif tree < 0:
+            tree = _cgroup_tree(entry) if entry["type"] == "cgroup" else _new_tree(root_fd, entry, label.encode())
+        if entry["attributes"]:
+            kernel.set_mount_attributes(tree, b"", entry["attributes"], recursive=entry["attributes_recursive"])
+        destination = os.fsencode(entry["destination"])
+        target = open_destination(root_fd, destination, uids, directory=_is_directory(tree))
+        _attach_checked(root_fd, tree, target, destination, entry["type"])
+        if entry["type"] == "cgroup" and not entry["unified"]:
+            _attach_hierarchies(root_fd, tree, entry)
+        for flag in entry["propagation"]:
+            kernel.mount(None, fd_path(tree), None, flag)
+        os.close(tree)
     except OSError as error:
         if not (entry.get("optional") and error.errno == errno.ENOENT):
             raise _mount_failed(entry, error) from error
+
+
+def _attach_checked(root_fd: int, tree: int, target: int, destination: bytes, kind: str) -> None:
+    """Attach a detached mount inside the root, unless it would replace the root or the kernel's files.
+
+    Args:
+        root_fd: The container's root.
+        tree: The mount.
+        target: What `destination` has resolved to. It is closed.
+        destination: The path that the plan names.
+        kind: The type of the mount in the plan, or "cover" for one that masks a path or makes it read-only.
+    """
+    if kind != "cover":
+        _check_destination(root_fd, tree, target, destination, kind)
+    elif os.path.samestat(os.fstat(root_fd), os.fstat(target)):
+        raise MountError(errno.EINVAL, f"cannot cover {os.fsdecode(destination)}: it leads to the root")
+    elif kernel.filesystem_type(target) == kernel.PROC_MAGIC and _parts(destination)[:1] != [b"proc"]:
+        raise MountError(errno.EPERM, f"cannot cover {os.fsdecode(destination)}: it leads into /proc")
+    if _is_directory(target) != _is_directory(tree):
+        raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))  # the error of mount(2); move_mount(2) returns EINVAL
+    kernel.move_mount(tree, target)
+    os.close(target)
+
+
+def _check_destination(root_fd: int, tree: int, target: int, destination: bytes, kind: str) -> None:
+    """Check where a mount would land. This reads the host's /proc, so it cannot be used after `enter`."""
+    root = os.readlink(fd_path(root_fd))
+    path = os.readlink(fd_path(target)).removeprefix(root.rstrip(b"/")) or b"/"
+    if kind in KERNEL_FILESYSTEMS and (_parts(path) != _parts(destination) or not _is_directory(target)):
+        raise MountError(errno.ENOTDIR, f'filesystem "{kind}" must be mounted on ordinary directory')
+    if path == b"/":  # It would hide /proc too.
+        raise MountError(errno.EINVAL, "mountpoint is on the top of rootfs")
+    if path == b"/proc" and not _is_procfs(tree):
+        raise MountError(errno.EPERM, '"/proc" cannot be mounted because it is not of type proc')
+    if path.startswith(b"/proc/") and path not in PROC_MOUNTS:
+        raise MountError(errno.EPERM, f'"{os.fsdecode(path)}" cannot be mounted because it is inside /proc')
+
+
+def _is_directory(fd: int) -> bool:
+    return stat.S_ISDIR(os.fstat(fd).st_mode)
 
 
 def _mount_failed(entry: MountPlan, error: OSError) -> MountError:
@@ -283,43 +323,49 @@ def _mount_failed(entry: MountPlan, error: OSError) -> MountError:
     return MountError(error.errno, message + (error.strerror or "").lower())
 
 
-def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes, uids: Uids) -> None:
-    if entry["type"] in ("proc", "sysfs"):
-        _refuse_links(root_fd, destination, entry["type"])
-    flags = entry["flags"]
+def _new_tree(root_fd: int, entry: MountPlan, label: bytes) -> int:
+    """Return a detached mount of a new file system."""
+    kind = entry["type"]
     data = os.fsencode(entry["data"])
-    if entry["type"] == "tmpfs":
-        data = b",".join(filter(None, (_mode_of(root_fd, destination), data)))
-    if label and entry["type"] in ("tmpfs", "devpts"):
-        data = b",".join(filter(None, (data, _option(b"context", label))))
-    target = open_destination(root_fd, destination, uids, directory=True)
-    _refuse_proc(root_fd, target, -1 if entry["type"] == "proc" else None)
+    if kind == "tmpfs":
+        data = b",".join((_mode_of(root_fd, os.fsencode(entry["destination"])), data))
+    context = label if kind in ("tmpfs", "devpts") else b""
+    source = os.fsencode(entry["source"])
     try:
-        _mount_new(os.fsencode(entry["source"]), fd_path(target), entry["type"].encode(), flags, data)
+        try:
+            tree = _make_filesystem(kind.encode(), source, entry["flags"], data, context)
+        except PermissionError:
+            # A user namespace gets proc and sysfs only with the options for access times of a mount that it has.
+            existing = {"proc": "/proc", "sysfs": "/sys"}.get(kind)
+            if existing is None or not kernel.UNPRIVILEGED:
+                raise
+            tree = _make_filesystem(kind.encode(), source, entry["flags"] | _atime_flags(existing), data)
     except OSError as error:
-        raise remedies.for_mount(error, entry["type"]) from error
-    os.close(target)
-    if label and entry["type"] == "mqueue":  # it exists with the IPC namespace, so it takes no options
-        top = kernel.open_in_root(root_fd, destination, os.O_PATH)
-        os.setxattr(fd_path(top), "security.selinux", label)
-        os.close(top)
-    _set_attributes(root_fd, entry, destination)
+        raise remedies.for_mount(error, kind) from error
+    if label and kind == "mqueue":  # It exists with the IPC namespace, so it takes no options.
+        os.setxattr(fd_path(tree), "security.selinux", label)
+    return tree
 
 
-def _mount_new(source: bytes, target: bytes, kind: bytes, flags: int, data: bytes) -> None:
-    try:
-        kernel.mount(source, target, kind, flags, data)
-    except PermissionError:
-        # A user namespace gets proc and sysfs only with the options for access times of a mount that it has already.
-        existing = {b"proc": "/proc", b"sysfs": "/sys"}.get(kind)
-        if existing is None or not kernel.UNPRIVILEGED:
-            raise
-        kernel.mount(source, target, kind, flags | _atime_flags(existing), data)
+def _make_filesystem(kind: bytes, source: bytes, flags: int, data: bytes = b"", context: bytes = b"") -> int:
+    """Like mount(2), but return the mount detached. `context` is an SELinux label."""
+    options = [(b"source", source), *((name, b"") for flag, name in SUPERBLOCK_FLAGS if flags & flag)]
+    options += (option.partition(b"=")[::2] for option in data.split(b",") if option)
+    if context:
+        options.append((b"context", context))
+    attributes = flags & ATTRIBUTES
+    if flags & kernel.MS_STRICTATIME:
+        attributes |= ATTR_STRICTATIME
+    elif flags & MS_NOATIME:
+        attributes |= ATTR_NOATIME
+    if flags & MS_NODIRATIME and not flags & kernel.MS_STRICTATIME:
+        attributes |= ATTR_NODIRATIME
+    return kernel.make_filesystem(kind, options, attributes)
 
 
 def _atime_flags(path: str) -> int:
     present = os.statvfs(path).f_flag
-    flags = present & (os.ST_NOATIME | os.ST_NODIRATIME)  # mount(2) has the same numbers for these two.
+    flags = present & (MS_NOATIME | MS_NODIRATIME)  # statvfs(3) has the same numbers for these two.
     return flags if present & (os.ST_NOATIME | os.ST_RELATIME) else flags | kernel.MS_STRICTATIME
 
 
@@ -335,49 +381,22 @@ def _mode_of(root_fd: int, path: bytes) -> bytes:
         os.close(covered)
 
 
-def _refuse_links(root_fd: int, path: bytes, kind: str) -> None:
-    try:
-        os.close(kernel.open_in_root(root_fd, path, os.O_PATH | os.O_DIRECTORY, resolve=kernel.RESOLVE_NO_SYMLINKS))
-    except FileNotFoundError:
-        return
-    except OSError as error:
-        raise MountError(error.errno, f'filesystem "{kind}" must be mounted on ordinary directory') from error
-
-
-def _refuse_proc(root_fd: int, target: int, source: int | None) -> None:
-    """Refuse mounts at or below /proc that would replace the kernel's files.
-
-    `source` is the tree of a bind mount, -1 for a new procfs, and None for other file systems.
-    """
-    root = os.readlink(fd_path(root_fd))
-    path = os.readlink(fd_path(target)).removeprefix(root.rstrip(b"/")) or b"/"
-    if path == b"/":  # It would hide /proc too.
-        raise MountError(errno.EINVAL, "mountpoint is on the top of rootfs")
-    if path == b"/proc":
-        if source is None or (source >= 0 and not _is_procfs(source)):
-            raise MountError(errno.EPERM, f'"{os.fsdecode(path)}" cannot be mounted because it is not of type proc')
-    elif path.startswith(b"/proc/") and path not in PROC_MOUNTS:
-        raise MountError(errno.EPERM, f'"{os.fsdecode(path)}" cannot be mounted because it is inside /proc')
-
-
 def _is_procfs(tree: int) -> bool:
     """Whether the mount is the root of a procfs, and not one of its folders."""
     return kernel.filesystem_type(tree) == kernel.PROC_MAGIC and os.fstat(tree).st_ino == PROC_ROOT_INODE
 
 
-def _mount_bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int, uids: Uids) -> None:
-    if entry["attributes"]:
-        kernel.set_mount_attributes(tree, b"", entry["attributes"], recursive=entry["attributes_recursive"])
-    directory = stat.S_ISDIR(os.fstat(tree).st_mode)
-    target = open_destination(root_fd, destination, uids, directory=directory)
-    _refuse_proc(root_fd, target, tree)
-    if stat.S_ISDIR(os.fstat(target).st_mode) != directory:
-        raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))  # the error of mount(2); move_mount(2) returns EINVAL
-    kernel.move_mount(tree, target)
-    for flag in entry["propagation"]:
-        kernel.mount(None, fd_path(tree), None, flag)
-    os.close(target)
-    os.close(tree)
+def _bind_tree(root_fd: int, entry: MountPlan, user_namespace: int, sources: int) -> int:
+    """Return a detached copy of a bind's source. The arguments are those of `mount_one`."""
+    is_shifted = user_namespace >= 0 and entry["shifted"]
+    if "id_map" in entry:
+        return _id_mapped_source(entry)
+    if not entry["from_sources"]:
+        return _shifted_bind_source(root_fd, entry, user_namespace) if is_shifted else _bind_source(root_fd, entry)
+    tree = _clone_beneath(sources, os.fsencode(entry["subpath"]), recursive=False)
+    if is_shifted:
+        kernel.shift_owners(tree, user_namespace, recursive=False)
+    return tree
 
 
 def _shift_owners(tree: int, user_namespace: int, path: str, *, recursive: bool = False) -> None:
@@ -508,50 +527,31 @@ def clone_tree(source: bytes, *, recursive: bool) -> int:
         os.close(other_namespace)
 
 
-def _set_attributes(root_fd: int, entry: MountPlan, destination: bytes) -> None:
-    """Set attributes and propagation of the mount that is now at the destination."""
-    attributes = entry["attributes"]
-    propagation = entry["propagation"]
-    if not attributes and not propagation:
-        return
-    top = kernel.open_in_root(root_fd, destination, os.O_PATH)
-    if attributes:
-        kernel.set_mount_attributes(top, b"", attributes, recursive=entry["attributes_recursive"])
-    for flag in propagation:
-        kernel.mount(None, fd_path(top), None, flag)
-    os.close(top)
-
-
-def _mount_cgroups(root_fd: int, entry: MountPlan, destination: bytes, uids: Uids) -> None:
-    """Mount the cgroup file systems.
-
-    v2 is one mount. v1 is a tmpfs with one mount for each hierarchy; without a cgroup namespace, the container's own
-    cgroups are bound there instead, as in runc.
-    """
+def _cgroup_tree(entry: MountPlan) -> int:
+    """Return the detached mount of cgroup v2, or for v1 a tmpfs with a mount point for each hierarchy."""
     flags = entry["flags"] & ~kernel.MS_RDONLY
-    target = open_destination(root_fd, destination, uids, directory=True)
     if entry["unified"]:
-        kernel.mount(b"cgroup", fd_path(target), b"cgroup2", flags)
-        os.close(target)
-        _set_attributes(root_fd, entry, destination)
-        return
-    kernel.mount(b"tmpfs", fd_path(target), b"tmpfs", flags, b"mode=755")
-    os.close(target)
-    top = kernel.open_in_root(root_fd, destination, os.O_PATH)
+        return _make_filesystem(b"cgroup2", b"cgroup", flags)
+    tree = _make_filesystem(b"tmpfs", b"tmpfs", flags, b"mode=755")
+    for name, _, _ in entry["hierarchies"]:
+        _make(tree, name.encode(), directory=True)
+    for name, link in entry["links"]:
+        os.symlink(name, link, dir_fd=tree)
+    return tree
+
+
+def _attach_hierarchies(root_fd: int, top: int, entry: MountPlan) -> None:
+    """Mount the hierarchies of cgroup v1. Without a cgroup namespace, the container's own are bound, as in runc."""
     for name, options, own_cgroup in entry["hierarchies"]:
-        _make(top, name.encode(), directory=True)
-        mountpoint = fd_path(top) + b"/" + name.encode()
         if entry["namespaced"]:
             source = name if options.startswith("none,") else "cgroup"
-            kernel.mount(source.encode(), mountpoint, b"cgroup", entry["flags"], options.encode())
+            tree = _make_filesystem(b"cgroup", source.encode(), entry["flags"], options.encode())
         else:
-            kernel.mount(own_cgroup.encode(), mountpoint, None, kernel.MS_BIND | kernel.MS_REC)
-            # A bind has the attributes of its source until they are set.
-            kernel.set_mount_attributes(kernel.AT_FDCWD, mountpoint, entry["flags"] & ATTRIBUTES, recursive=True)
-    for name, link in entry["links"]:
-        os.symlink(name, fd_path(top) + b"/" + link.encode())
-    os.close(top)
-    _set_attributes(root_fd, entry, destination)
+            tree = kernel.open_tree(own_cgroup.encode(), recursive=True)
+            kernel.set_mount_attributes(tree, b"", entry["flags"] & ATTRIBUTES, recursive=True)
+        destination = os.fsencode(f"{entry['destination']}/{name}")
+        _attach_checked(root_fd, tree, kernel.open_beneath(top, name.encode()), destination, "cgroup")
+        os.close(tree)
 
 
 def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]], uids: Uids) -> None:
@@ -661,14 +661,12 @@ def mask(paths: list[str]) -> None:
             target = kernel.open_in_root(root, os.fsencode(path), os.O_PATH)
         except (FileNotFoundError, NotADirectoryError):
             continue
-        if stat.S_ISDIR(os.fstat(target).st_mode):
-            tree = kernel.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"ro", b"")])
-            kernel.set_mount_attributes(tree, b"", kernel.MOUNT_ATTR_RDONLY, recursive=False)
+        if _is_directory(target):
+            tree = _make_filesystem(b"tmpfs", b"tmpfs", kernel.MS_RDONLY)
         else:
             tree = kernel.open_tree(b"", recursive=False, dir_fd=null)
-        kernel.move_mount(tree, target)
+        _attach_checked(root, tree, target, os.fsencode(path), "cover")
         os.close(tree)
-        os.close(target)
     os.close(null)
     os.close(root)
 
@@ -691,9 +689,8 @@ def make_readonly(paths: list[str]) -> None:
             continue
         tree = kernel.open_tree(b"", recursive=True, dir_fd=target)
         kernel.set_mount_attributes(tree, b"", kernel.MOUNT_ATTR_RDONLY, recursive=True)
-        kernel.move_mount(tree, target)
+        _attach_checked(root, tree, target, os.fsencode(path), "cover")
         os.close(tree)
-        os.close(target)
     os.close(root)
 
 
