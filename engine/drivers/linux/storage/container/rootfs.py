@@ -24,6 +24,7 @@ from engine.drivers.linux.storage.container.docker_layout import add_mount_id
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
+from engine.drivers.linux.storage.image.trees import reset_root
 from engine.drivers.linux.storage.image.verification import written_layer
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
@@ -191,9 +192,7 @@ def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...],
     if limit_bytes and quota.supported(layout.data_root, temporary):
         quota.limit(temporary, layout.data_root, limit_bytes)
     os.mkdir(f"{temporary}/upper")
-    status = os.stat(lowers[0])
-    os.chown(f"{temporary}/upper", status.st_uid, status.st_gid)
-    os.chmod(f"{temporary}/upper", stat.S_IMODE(status.st_mode))
+    reset_root(f"{temporary}/upper")
     _complete_layer(temporary, lowers)
     if not is_directory(layout.rootfs):
         os.makedirs(layout.rootfs, DIRECTORY_MODE, exist_ok=True)
@@ -226,7 +225,7 @@ def make_init_layer(layout: DataRootLayout, *, dockerenv: bool = True) -> str:
 def _make_mount_points(layout: DataRootLayout, layer: str, image: Sequence[str] = (), *, dockerenv: bool = True) -> str:
     """Create an init layer in the folder `layer`, once, and return its directory.
 
-    An overlay shows a directory with the attributes of its topmost layer. So `/` and the directories in it get those
+    An overlay shows a directory with the attributes of its topmost layer. So the directories in `/` get those
     that they have in the layers of `image`, which are topmost first.
     """
     if is_directory(layer):
@@ -242,7 +241,7 @@ def _make_mount_points(layout: DataRootLayout, layer: str, image: Sequence[str] 
         os.chmod(f"{root}/{path}", 0o755)
     if dockerenv:
         os.symlink("/proc/mounts", f"{root}/etc/mtab")
-    for name in (".", "dev", "etc", "proc", "sys"):
+    for name in ("dev", "etc", "proc", "sys"):
         covered = next(filter(has_entry, (f"{lower}/{name}" for lower in image)), None)
         if covered and stat.S_ISDIR((status := os.lstat(covered)).st_mode):
             copy_attributes(covered, f"{root}/{name}", status, Copy(), follow=False)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import stat
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -20,7 +19,6 @@ from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.incoming import feed
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
-from engine.drivers.linux.storage.tar.inheritance import inherit
 from engine.drivers.linux.storage.tasks.fields import UnpackedLayer
 from engine.drivers.linux.storage.workers import INHERIT_DIRECTORIES, UNPACK_LAYER, Workers, new_output_file
 from engine.lib.concurrency.disk_thread import on_disk
@@ -120,21 +118,30 @@ class Trees:
     async def inherit_directories(self, directory: str, lowers: tuple[str, ...]) -> None:
         """Give the directories without an entry in the archive the attributes that they have in `lowers`.
 
+        The root always gets the same ones.
+
         Raises:
             DriverError: The disk failed.
         """
         diff = f"{directory}/diff"
         implied = f"{directory}/{IMPLIED}"
         with as_driver_error("unpack"):
-            # With another mode, the archive has an entry for its root.
-            if stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE:
-                await trio.to_thread.run_sync(inherit, diff, b".", lowers, limiter=self._limiter)
+            await on_disk(reset_root, diff)
             if lowers and os.path.getsize(implied):
                 call = INHERIT_DIRECTORIES(
                     directory=Bind(diff, writable=True), implied=Bind(implied), lowers=[Bind(lower) for lower in lowers]
                 )
                 await self._workers.run(call)
             await on_disk(os.unlink, implied)
+
+
+def reset_root(directory: str) -> None:
+    """Give the root of a layer the owner and the mode that `/` has in every container of dockerd. Raises OSError.
+
+    An archive of a temporary folder has an entry `./` with the mode 700, which would lock all other users out.
+    """
+    os.chown(directory, 0, 0)
+    os.chmod(directory, LAYER_ROOT_MODE)
 
 
 def _unpacking(directory: str, expects: str, *, hashed: bool, below: str | None) -> Call[UnpackedLayer]:
