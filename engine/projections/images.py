@@ -20,7 +20,7 @@ from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.image.manifest import ABSENT, ManifestState
 from engine.aggregates.image.name import ImageNameState
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
-from engine.aggregates.values.image.platform import Platform, fallbacks, rank, with_stated_variant
+from engine.aggregates.values.image.platform import Platform, entry_rank, fallbacks, rank, with_stated_variant
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target, image_alone
 from engine.lib.errors import Reason, Rejected
@@ -44,6 +44,7 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         index: The target, if it is an index.
         manifest: The image's manifest there; None for an image alone.
         platform: The image's platform, with the variant that the index states.
+        stated: The platform for which the index lists it, if any.
         name: The canonical name that has the target; "" if the user has given an id or a digest.
     """
 
@@ -52,7 +53,13 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
     manifest: StoredManifest | None
     image: ImageState
     platform: Platform
+    stated: Platform | None = None
     name: str = ""
+
+    def rank_for(self, wanted: Platform) -> int:
+        """Return how well it fits a platform; see `entry_rank`."""
+        is_only_entry = self.index is None or sum(entry.subject is None for entry in self.index.entries) == 1
+        return entry_rank(self.stated, self.platform, wanted, is_only_entry=is_only_entry)
 
     @property
     def digest(self) -> Digest:
@@ -212,13 +219,17 @@ class Images(_Part[ImageState]):
         choices = self.choices(default.target)
         present = {choice.digest for choice in choices}
         entries = default.index.entries if default.index else ()
-        absent = {entry.platform.normalized for entry in entries if entry.platform and entry.digest not in present}
-        for candidate in fallbacks(platform):
-            if matches := [choice for choice in choices if choice.platform.normalized == candidate]:
-                chosen = min(matches, key=lambda choice: choice.image.image_id != default.target.image_id)
-                return replace(chosen, name=default.name)
-            if candidate in absent:
-                break
+        absent_ranks = [rank(entry.platform, platform) for entry in entries if entry.digest not in present]
+
+        def preference(choice: Resolved) -> tuple[int, int, bool]:
+            own_rank = rank(choice.platform, platform) if choice.stated is None else 0
+            return choice.rank_for(platform), own_rank, choice.image.image_id != default.target.image_id
+
+        chosen = min(choices, key=preference, default=default)
+        is_listed_otherwise = chosen.stated is not None and chosen.stated.normalized not in fallbacks(platform)
+        is_best = all(chosen.rank_for(platform) <= other for other in absent_ranks)
+        if is_best and not is_listed_otherwise and chosen.platform.normalized in fallbacks(platform):
+            return replace(chosen, name=default.name)
         raise Rejected(
             Reason.NOT_FOUND,
             f"image with reference {text} was found but its platform ({default.platform}) does not match the specified "
@@ -272,7 +283,16 @@ class Images(_Part[ImageState]):
                 manifest = self._manifests.get(entry.digest)
                 assert image.platform is not None, "an image that is there has a platform"
                 platform = with_stated_variant(image.platform, entry.platform)
-                choices.append(Resolved(target=target, index=index, manifest=manifest, image=image, platform=platform))
+                choices.append(
+                    Resolved(
+                        target=target,
+                        index=index,
+                        manifest=manifest,
+                        image=image,
+                        platform=platform,
+                        stated=entry.platform,
+                    )
+                )
         return choices
 
     def default_of(self, target: Target) -> Resolved | None:
@@ -280,7 +300,7 @@ class Images(_Part[ImageState]):
 
         def preference(choice: Resolved) -> tuple[bool, int, bool]:
             is_other = choice.image.image_id != target.image_id
-            return target.is_pinned and is_other, rank(choice.platform, self.host) if self.host else 0, is_other
+            return target.is_pinned and is_other, choice.rank_for(self.host) if self.host else 0, is_other
 
         choices = self.choices(target)
         return choices[0] if len(choices) == 1 else min(choices, key=preference, default=None)

@@ -130,7 +130,8 @@ class ImageLoader:
         for image in loaded:
             config = parse_image_config(await self._blobs.read(image.config.digest))
             documents = await self._documents(image)
-            platform = with_stated_variant(config.platform, _stated_platform(image, documents))
+            stated = _stated_platform(image, documents)
+            platform = with_stated_variant(config.platform, stated)
             blobs = [layer.blob for layer in image.layers]
             layers = await self._unpack_layers(
                 config, blobs, hold, transfer, ignore_progress if request.quiet else emit
@@ -138,9 +139,10 @@ class ImageLoader:
             add = add_image(config, image.config, layers, at=self._store.clock.now_ns(), origin="load")
             _check_platform(add.image_id, platform, request.platforms)
             # Of several images for one platform, an index stands for the first, as in a pull.
-            is_shadowed = (image.index, platform.normalized) in platforms_of_indexes
+            listed_for = (stated or platform).normalized
+            is_shadowed = (image.index, listed_for) in platforms_of_indexes
             if image.index is not None:
-                platforms_of_indexes.add((image.index, platform.normalized))
+                platforms_of_indexes.add((image.index, listed_for))
             names = () if is_shadowed else _names(image.references)
             await self._add(add, documents, names, reported, emit, transfer.cause)
         return tuple(ImageID(image.config.digest) for image in loaded)

@@ -24,7 +24,7 @@ from tests.support.images import (
 from tests.support.network.neighbour_host import standing_in
 from tests.support.parts.registry_client import answer, serving
 from tests.support.security.user_namespaces import copy_of_etc
-from tests.support.servers.registry import RegistryRunner, tool
+from tests.support.servers.registry import RegistryRunner, running_registry, tool
 
 pytestmark = pytest.mark.root
 
@@ -228,3 +228,26 @@ def test_a_corrupt_archive_is_refused_and_leaves_nothing(images: Engine, tmp_pat
         (tmp_path / name).write_bytes(content)
         assert images.cli("load", "-i", str(tmp_path / name), check=False).returncode != 0
     assert images.out("images", "-q", "bad") == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_other", [False, True])
+def test_the_index_decides_what_a_digest_runs_whatever_else_is_here(tmp_path: Path, has_other: bool) -> None:
+    """Both configurations say that they are for this machine."""
+    other, listed = (image_of(busybox_layer(), Cmd=["/bin/echo", name]) for name in ("other", "listed"))
+    with running_engine() as engine, standing_in(engine.name), running_registry(tmp_path) as registry:
+        if has_other:
+            registry.push("other", "1", other)
+            engine.cli("pull", f"{registry.address}/other:1")
+        digest = registry.push_index("app", "1", {"linux/s390x": other, PLATFORM: listed})
+        name = f"{registry.address}/app@{digest}"
+        engine.cli("pull", name)
+        for arguments in ((name,), (digest,), (f"--platform={PLATFORM}", name), (f"--platform={PLATFORM}", digest)):
+            assert engine.out("run", "--rm", "--pull=never", *arguments) == "listed"
+        assert engine.cli("run", "--rm", "--platform=linux/s390x", name, check=False).returncode
+
+        engine.cli("tag", name, "saved")
+        engine.cli("save", "-o", str(tmp_path / "saved.tar"), "saved")
+        engine.cli("rmi", "saved", name)
+        engine.cli("load", "-i", str(tmp_path / "saved.tar"))
+        assert engine.out("run", "--rm", "saved") == "listed"

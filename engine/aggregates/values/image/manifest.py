@@ -36,7 +36,7 @@ from engine.aggregates.values.image.descriptor import (
     SCHEMA1,
     Descriptor,
 )
-from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.platform import Platform, entry_rank, fallbacks
 from engine.aggregates.values.image.target import Entry, StoredIndex, StoredManifest
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
@@ -216,15 +216,12 @@ def _well_typed_entry(raw: object) -> Mapping[str, object]:
 def choose(index: ImageIndex, platform: Platform) -> IndexEntry:
     """Return the entry for a platform: an exact match, or else a compatible variant. Raises Rejected(NOT_FOUND)."""
     runnable = [entry for entry in index.entries if ATTESTATION not in entry.annotations]
-    for candidate in fallbacks(platform):
-        for entry in runnable:
-            if entry.platform is not None and entry.platform.normalized == candidate:
-                return entry
-    without_platform = [entry for entry in runnable if entry.platform is None]
-    if len(runnable) == 1 and without_platform:
-        return without_platform[
-            0
-        ]  # An index with one image and no platform: the image's configuration has the platform.
+
+    def rank_of(entry: IndexEntry) -> int:
+        return entry_rank(entry.platform, None, platform, is_only_entry=len(runnable) == 1)
+
+    if (best := min(runnable, key=rank_of, default=None)) and rank_of(best) < len(fallbacks(platform)):
+        return best
     raise Rejected(
         Reason.NOT_FOUND,
         f"no matching manifest for {platform} in the manifest list entries: "

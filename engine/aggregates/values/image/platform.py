@@ -102,6 +102,20 @@ def rank(platform: Platform | None, host: Platform) -> int:
     return runnable.index(platform.normalized)
 
 
+def entry_rank(stated: Platform | None, own: Platform | None, wanted: Platform, *, is_only_entry: bool) -> int:
+    """Return how well an entry of an index fits a platform, as `rank` does. Pulls, loads and runs all choose by this.
+
+    Args:
+        stated: The platform that the index states for the entry. If there is one, nothing else counts.
+        own: The platform in the image's configuration, if that is known. It counts only for the only image of an index.
+        wanted: The platform to choose for.
+        is_only_entry: The index has no other image, or there is no index.
+    """
+    if stated is None and is_only_entry:
+        return 0 if own is None else rank(own, wanted)
+    return rank(stated, wanted)
+
+
 def with_stated_variant(own: Platform, stated: Platform | None) -> Platform:
     """Return an image's platform with the variant that its index states. Often only that tells arm/v6 from arm/v7."""
     if stated is None or not stated.variant or stated.architecture != own.architecture:
