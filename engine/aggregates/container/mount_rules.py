@@ -198,6 +198,8 @@ def _destination(path: str, spec: str = "", kind: str = "") -> str:
     reason = _MALFORMED_BIND if spec else Reason.INVALID
     if not path.startswith("/"):
         raise Rejected(reason, f"{prefix}invalid mount path: '{path}' mount path must be absolute")
+    if "\0" in path:
+        raise Rejected(Reason.INVALID, f"invalid mount path: {path!r} contains a null byte")
     clean = posixpath.normpath(path).replace("//", "/")
     if clean == "/":
         raise Rejected(reason, f"{prefix}invalid specification: destination can't be '/'")

@@ -7,6 +7,9 @@ import enum
 from collections.abc import Iterable
 
 import msgspec
+from msgspec.structs import force_setattr
+
+from engine.lib.printable import printable
 
 
 class Severity(enum.Enum):
@@ -18,6 +21,8 @@ class Severity(enum.Enum):
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True):
     """One problem. Kind and subject identify it.
+
+    Its texts may quote an image or a container, so their control characters are escaped.
 
     Attributes:
         kind: A word from the table in docs/guides/monitor.md.
@@ -37,6 +42,10 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     since: int = 0
     stops_containers: bool = False
     revision: int = 0
+
+    def __post_init__(self) -> None:
+        for field in ("subject", "cause", "remedy"):
+            force_setattr(self, field, printable(getattr(self, field)))
 
     @property
     def key(self) -> str:

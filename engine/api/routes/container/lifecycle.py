@@ -18,6 +18,7 @@ from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import run_detached
 from engine.api.params import Query, cause_of
 from engine.lib.errors import DriverError, Reason, Rejected, prefixed
+from engine.lib.printable import printable
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.create import CreateOperations, CreateOptions
 from engine.operations.container.lifecycle import ContainerOperations
@@ -132,7 +133,7 @@ async def _create(
         writable_submounts=version < READ_ONLY_SUBMOUNTS_SINCE,
     )
     created = await creation.create(name, container, options, cause_of(request))
-    return {"Id": created.id, "Warnings": [*warnings, *created.warnings, *request.warnings]}
+    return {"Id": created.id, "Warnings": list(map(printable, (*warnings, *created.warnings, *request.warnings)))}
 
 
 @asynccontextmanager
