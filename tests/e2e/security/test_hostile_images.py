@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import tarfile
 from typing import Any
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 from engine.aggregates.values.condition import Condition
 from tests.sampling import sample_size
 from tests.support.engine import Engine, running_engine
-from tests.support.images import busybox_layer, image_of
+from tests.support.images import add, busybox_layer, image_of
 from tests.support.security.escapes import entry, layer, load
 from tests.support.upgrade import one_service
 
@@ -93,3 +94,18 @@ def test_no_configuration_of_an_image_steers_the_engine_or_forges_its_output() -
 
 def test_a_condition_escapes_the_text_that_it_quotes() -> None:
     assert Condition(kind="failing", subject=FORGED, cause=FORGED, remedy=FORGED).sentence.isprintable()
+
+
+def test_an_archive_whose_index_is_empty_is_loaded_from_its_manifest_or_refused(engine: Engine) -> None:
+    image = image_of(busybox_layer(), Env=["SAVED_BY=25"])
+
+    def with_empty_index(archive: bytes) -> bytes:
+        buffer = io.BytesIO(archive)
+        with tarfile.open(fileobj=buffer, mode="a" if archive else "w") as tar:
+            add(tar, "oci-layout", b'{"imageLayoutVersion":"1.0.0"}')
+            add(tar, "index.json", b'{"schemaVersion":2,"manifests":null}')
+        return buffer.getvalue()
+
+    assert b"it contains no image" in engine.request("POST", "/images/load", with_empty_index(b""))[1]
+    answer = engine.request("POST", "/images/load", with_empty_index(image.docker_archive()))[1]
+    assert f"Loaded image ID: {image.image_id}".encode() in answer

@@ -130,11 +130,14 @@ def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[F
     docker = archive.member("manifest.json")
     layout = archive.member("index.json")
     named = _docker_images(archive, archive.read(docker)) if docker is not None else ()
-    if layout is None or archive.member("oci-layout") is None:
-        if docker is None:
-            raise _invalid("invalid archive: does not contain a manifest.json")
+    has_layout = layout is not None and archive.member("oci-layout") is not None
+    if not has_layout and docker is None:
+        raise _invalid("invalid archive: does not contain a manifest.json")
+    images = _layout_images(archive, archive.read(layout), platforms) if layout is not None and has_layout else ()
+    if not images:  # Docker 25 leaves an image without tags out of index.json.
+        if not named:
+            raise _invalid("invalid archive: it contains no image")
         return named
-    images = _layout_images(archive, archive.read(layout), platforms)
     # manifest.json names only a configuration, which several indexes can share, so it only adds names.
     in_layout = {reference for image in images for reference in image.references}
     references = {
