@@ -10,7 +10,7 @@ import hashlib
 import json
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TypeVar
 
 import msgspec
@@ -40,6 +40,7 @@ from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import ByteStream, Connection, Headers, Stream, StreamClosedError
 from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
+from engine.lib.sockets.descriptors import UntrustedClientSockets
 
 M = TypeVar("M", bound=Message)
 CONNECT_TIMEOUT_S = 5.0
@@ -265,7 +266,9 @@ class Sessions:
         self, session_id: str, agent_id: str, listening: trio.socket.SocketType
     ) -> AsyncIterator[None]:
         """Forward the connections of a socket to the client's ssh agent during the block, and then close it."""
-        with listening:
+        sockets = UntrustedClientSockets()
+        with ExitStack() as stack:
+            stack.callback(sockets.close_in_thread, listening)
             session = await self.get(session_id)
             async with background_nursery() as nursery:
                 accepting = trio.CancelScope()
@@ -273,11 +276,12 @@ class Sessions:
                 async def accept() -> None:
                     with accepting:
                         while True:
+                            await sockets.wait_for_capacity()
                             client, _ = await listening.accept()
                             if len(nursery.child_tasks) > AGENT_CONNECTIONS_MAX:
-                                client.close()
+                                sockets.close(client)
                                 continue
-                            nursery.start_soon(_forward, session, agent_id, trio.SocketStream(client), name="ssh agent")
+                            nursery.start_soon(_forward, session, agent_id, client, sockets, name="ssh agent")
 
                 nursery.start_soon(accept, name="ssh agents")
                 yield
@@ -411,9 +415,12 @@ def _short_hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -> None:
+async def _forward(
+    session: Session, agent_id: str, sock: trio.socket.SocketType, sockets: UntrustedClientSockets
+) -> None:
     """Forward one connection to the agent. An error ends only that connection."""
-    broken = (StreamClosedError, grpc.Status, DriverError, trio.BrokenResourceError, trio.ClosedResourceError)
+    broken = (StreamClosedError, grpc.Status, DriverError, OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+    client = trio.SocketStream(sock)
 
     async def copy_replies() -> None:
         with suppress(*broken):
@@ -421,7 +428,8 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
                 await client.send_all(decode_response(message, pb.Data).data)
         nursery.cancel_scope.cancel()
 
-    async with client:
+    with ExitStack() as stack:
+        stack.callback(sockets.close, sock)
         with (
             suppress(DriverError),
             session.calling(_FORWARD_AGENT, grpc.strings((agent_id,), "buildkit.ssh.id")) as stream,
@@ -429,7 +437,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(copy_replies)
                 with suppress(*broken):
-                    while data := await client.receive_some(1 << 15):
+                    while data := await sockets.receive(sock, 1 << 15):
                         await stream.send(grpc.framed(encode(pb.Data(data=bytes(data)))))
                 with suppress(StreamClosedError):
                     await stream.send(b"", end=True)

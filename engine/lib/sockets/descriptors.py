@@ -75,10 +75,21 @@ class UntrustedClientSockets(ClientSockets):
             while self.read(sock.fileno(), _DISCARD_BYTES):
                 pass
         except OSError:
-            trio.lowlevel.notify_closing(sock)
-            trio.lowlevel.spawn_system_task(self._close_in_thread, sock.detach())
+            self.close_in_thread(sock)
         else:
             sock.close()
+
+    async def receive(self, sock: trio.socket.SocketType, size: int) -> bytes:
+        """Like `read`, but wait for data."""
+        while True:
+            await trio.lowlevel.wait_readable(sock)
+            with suppress(BlockingIOError):
+                return self.read(sock.fileno(), size)
+
+    def close_in_thread(self, sock: trio.socket.SocketType) -> None:
+        """Close a socket in which descriptors may wait. In a listener, they wait with connections not yet accepted."""
+        trio.lowlevel.notify_closing(sock)
+        trio.lowlevel.spawn_system_task(self._close_in_thread, sock.detach())
 
     async def wait_for_capacity(self) -> None:
         async with self._threads:

@@ -9,17 +9,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any, cast
 
 import h2.connection
 import h2.events
 import pytest
 import trio
+import trio.testing
 from quart import Response
 
 from engine.api.http.app import Route
 from engine.api.http.listener import serve_api
 from engine.api.http.request import EngineRequest, request
+from engine.builder.session.sessions import Sessions
 from engine.lib.concurrency.quotas import Limits, Quotas, host_of
+from engine.lib.rpc.http2 import Connection
 from tests.unit.api.harness import small_app, store
 
 PING = b"GET /_ping HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -235,6 +239,35 @@ def slow_to_close(server: socket.socket) -> socket.socket:
         while True:
             sock.send(bytes(1 << 20), socket.MSG_DONTWAIT)
     return sock
+
+
+@pytest.mark.parametrize("is_accepted", [True, False], ids=["accepted", "waiting"])
+async def test_a_descriptor_that_is_slow_to_close_does_not_block_the_ssh_agent_of_a_build(
+    tmp_path: Path, nursery: trio.Nursery, is_accepted: bool
+) -> None:
+    """The socket of this test accepts descriptors, as all sockets do before Linux 6.16."""
+
+    async def never_answer(_stream: object) -> None:
+        await trio.sleep_forever()
+
+    sessions = Sessions(*(cast(Any, None) for _ in range(4)))
+    engine_end, client_end = trio.testing.memory_stream_pair()
+    await nursery.start(Connection(client_end, never_answer).run)
+    nursery.start_soon(sessions.serve, "id", "", [], engine_end)
+    path = str(tmp_path / "agent")
+    listener = trio.socket.from_stdlib_socket(socket.create_server(path, family=socket.AF_UNIX))
+    with socket.create_server(("127.0.0.1", 0)) as server, trio.fail_after(60):
+        async with await trio.open_unix_socket(path) as hostile:
+            with slow_to_close(server) as passed:
+                await hostile.socket.sendmsg(
+                    [b"x"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", passed.fileno()))]
+                )
+            with trio.CancelScope() as step:
+                if not is_accepted:
+                    step.cancel()
+                async with sessions.forwarding("id", "default", listener):
+                    await until_closed(hostile)
+            await trio.lowlevel.checkpoint()
 
 
 @pytest.mark.parametrize("flags", [0, socket.MSG_OOB], ids=["in-band", "out-of-band"])
