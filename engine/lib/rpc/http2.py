@@ -222,6 +222,8 @@ class Connection:
         self._decoded_header_bytes = 0
         self._window_queue: dict[int, Stream] = {}
         """The streams that wait for the connection's window, in the order of their arrival."""
+        self._blocked: dict[int, Stream] = {}
+        """The streams that wait for their own window."""
         self.closed = False
         self.received_bytes = 0
 
@@ -281,9 +283,12 @@ class Connection:
         """Queue a sender if the connection's window is used up. Each sender wakes the next while there is room."""
         if self._frames.outbound_flow_control_window <= 0:
             self._window_queue[stream.id] = stream
+        else:
+            self._blocked[stream.id] = stream
         try:
             yield
         finally:
+            self._blocked.pop(stream.id, None)
             self._window_queue.pop(stream.id, None)
             self._wake_next_sender()
 
@@ -408,8 +413,9 @@ class Connection:
             self._wake_next_sender()
             return
         if isinstance(event, h2.events.RemoteSettingsChanged) and _INITIAL_WINDOW_SIZE in event.changed_settings:
-            for waiting in list(self._streams.values()):
-                waiting.wake()
+            for blocked in self._blocked.values():
+                if self.sendable_bytes(blocked.id) > 0:
+                    blocked.wake()
             return
         target = self._streams.get(getattr(event, "stream_id", None) or 0)
         if target is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import h2.connection
 import h2.events
+import h2.settings
 import trio
 import trio.testing
 
@@ -51,6 +52,31 @@ async def test_a_window_update_wakes_only_the_streams_that_it_has_room_for(nurse
 
     client.increment_flow_control_window(STREAMS * RESPONSE_BYTES)
     assert ended + await exchange() == STREAMS
+
+
+async def test_a_new_initial_window_wakes_only_the_streams_that_wait_for_it(nursery: trio.Nursery) -> None:
+    async def serve(stream: Stream) -> None:
+        await (respond(stream) if stream.id == 1 else stream.receive())
+
+    local_end, remote_end = trio.testing.memory_stream_pair()
+    await nursery.start(Connection(remote_end, serve).run)
+    client = h2.connection.H2Connection()
+    client.initiate_connection()
+
+    async def set_window(size: int) -> list[h2.events.Event]:
+        client.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
+        await local_end.send_all(client.data_to_send())
+        await trio.testing.wait_all_tasks_blocked()
+        return client.receive_data(await local_end.receive_some())
+
+    await set_window(0)
+    for number in range(1, 2 * STREAMS, 2):
+        client.send_headers(number, [(":method", "GET"), (":path", "/"), (":scheme", "http"), (":authority", "a")])
+    await set_window(0)
+    counter = StepCounter()
+    trio.lowlevel.add_instrument(counter)
+    assert any(isinstance(event, h2.events.StreamEnded) for event in await set_window(RESPONSE_BYTES))
+    assert counter.steps < STREAMS / 2
 
 
 async def test_a_connection_ends_when_its_headers_exceed_the_quota_of_its_client() -> None:
