@@ -66,6 +66,12 @@ def services_to_pull(model: Mapping[str, Any]) -> list[str]:
     return [name for name, service in model["services"].items() if any(_pulls(service, built).values())]
 
 
+def pulled_or_built(model: Mapping[str, Any]) -> list[str]:
+    """Return the services whose local image may have come from a registry, although they can be built."""
+    both = ((name, service) for name, service in model["services"].items() if {"image", "build"} <= service.keys())
+    return [name for name, service in both if service.get("pull_policy") not in ("build", "never")]
+
+
 def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
     """Return the hashes by which Compose notices that a network has changed. None of its commands prints them.
 

@@ -93,6 +93,9 @@ class _Run:
             raise CommandError("The Compose file has no service in its active profiles.")
         if unknown := [name for name in arguments.service if name not in services]:
             raise CommandError(f"The service {unknown[0]} is not in the Compose file or its active profiles.")
+        if arguments.min_age and (ambiguous := compose_model.pulled_or_built(model)):
+            problem = f"--min-age cannot tell the age of {ambiguous[0]}, which has both `image` and `build`"
+            raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
         overrides = compose_model.namespace_overrides(model, self._first_containers())
         return {
             "Services": compose_model.services(model, self._compose.hashes(self.name, overrides)),

@@ -136,6 +136,19 @@ def test_the_image_of_a_hook_is_judged_and_a_digest_is_never_young(releases: Rel
     assert releases.local("hook") == {"1"}
 
 
+def test_min_age_refuses_a_service_that_is_either_pulled_or_built(releases: Releases) -> None:
+    site = releases.site
+    (site.folder / "www/Dockerfile").write_text("FROM busybox\nLABEL release=built\n")
+    site.app["build"] = "www"
+    releases.publish("app", "2")
+    releases.engine.cli("pull", releases.tag("app"))
+    assert "add `pull_policy: build`" in site.upgrade(1, *MIN_AGE)
+    assert releases.running() == ["1", "1"]
+    site.app["pull_policy"] = "build"
+    site.upgrade(0, *MIN_AGE)
+    assert releases.running() == ["built", "1"]
+
+
 def test_an_image_that_needs_a_login_is_not_called_missing(releases: Releases) -> None:
     def deny(request: Any) -> None:
         answer(request, 200 if request.path == "/v2/" else 403, b"")
