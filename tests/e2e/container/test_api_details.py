@@ -427,3 +427,9 @@ def test_a_mismatched_platform_gives_an_error_or_a_warning(engine: Engine) -> No
         "The requested image's platform (linux/s390x) does not match the detected host platform (linux/"
     )
     assert create(engine)[1]["Warnings"] == []
+
+
+def test_a_bind_in_dockers_data_root_is_warned_of_with_the_right_path(engine: Engine) -> None:
+    binds = ["/var/lib/docker/containers/:/var/lib/docker/containers:ro", "/var/lib/docker-apps:/apps"]
+    (warning,) = engine.post("/containers/create", {"Image": "busybox", "HostConfig": {"Binds": binds}})["Warnings"]
+    assert warning.endswith(f"Its own are in {engine.data_root}/containers.")

@@ -25,6 +25,7 @@ from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.prune import ContainerPruner
 from engine.operations.refusals import Refusals
 from engine.planning.container.create import checked_name
+from engine.planning.container.docker_paths import docker_root_warnings
 from engine.reactors.container.start_stop import StopOptions
 from engine.reactors.settings import LiveSettings
 
@@ -133,6 +134,7 @@ async def _create(
         writable_submounts=version < READ_ONLY_SUBMOUNTS_SINCE,
     )
     created = await creation.create(name, container, options, cause_of(request))
+    warnings = (*warnings, *docker_root_warnings(container.host, settings.config.data_root))
     return {"Id": created.id, "Warnings": list(map(printable, (*warnings, *created.warnings, *request.warnings)))}
 
 
