@@ -70,7 +70,6 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
             backends.checkpoints,
             backends.refusals,
             settings,
-            backends.nursery,
         ),
         inspect.blueprint(store, settings, backends.sizes, backends.recent_health, backends.inspect_drivers),
         update.blueprint(backends.containers, settings),

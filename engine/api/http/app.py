@@ -47,7 +47,7 @@ class Restriction(Protocol):
 
 
 class RequestTasks(TrioASGIHTTPConnection):
-    """One request. Its nursery ends with the response, or when the client disconnects."""
+    """One request. Its nursery ends with the response, or when a client that it needs disconnects."""
 
     async def __call__(self, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         request = cast(EngineRequest, self._create_request_from_scope(send))
@@ -59,7 +59,7 @@ class RequestTasks(TrioASGIHTTPConnection):
         async with trio.open_nursery() as nursery:
             request.nursery = nursery
             take_complete_body = request.state.get("take_complete_body")
-            body = take_complete_body(nursery.cancel_scope.cancel) if take_complete_body is not None else None
+            body = take_complete_body(request.client_left) if take_complete_body is not None else None
             if body is None:
                 nursery.start_soon(self.handle_messages, nursery, request, receive)
             else:
@@ -70,6 +70,7 @@ class RequestTasks(TrioASGIHTTPConnection):
     async def handle_messages(  # type: ignore[override]  # quart-trio adds the nursery in front
         self, nursery: trio.Nursery, request: EngineRequest, receive: ASGIReceiveCallable
     ) -> None:
+        is_complete = False
         while (message := await receive())["type"] == "http.request":
             fields = cast(dict[str, Any], message)
             request.body.append(fields.get("body", b""))
@@ -77,7 +78,11 @@ class RequestTasks(TrioASGIHTTPConnection):
                 await request.body.wait_for_room()
             else:
                 request.body.set_complete()
-        nursery.cancel_scope.cancel()
+                is_complete = True
+        if is_complete:
+            request.client_left()
+        else:
+            nursery.cancel_scope.cancel()
 
 
 class EngineApp(QuartTrio):

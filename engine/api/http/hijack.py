@@ -137,6 +137,8 @@ async def hijack(request: EngineRequest, *, multiplexed: bool, response_head: by
     if connection is None or request.http_version.startswith("2"):
         raise DriverError("hijack", "this connection cannot be hijacked", kind=ErrorKind.NOT_IMPLEMENTED)
     upgrade = request.headers.get("Upgrade", "")
+    request.cancel_on_disconnect()
+    await trio.lowlevel.checkpoint_if_cancelled()
     stream, early_input = await connection.release()
     try:
         client = Hijacked(stream, early_input)

@@ -176,8 +176,8 @@ class HttpProtocols:
 class Inbox:
     """The messages for one request's route, limited by their bytes.
 
-    A disconnect is delivered before everything else. When the route has ended, `put` discards messages, so that reading
-    from the socket never waits for it.
+    A disconnect is delivered before the parts of an incomplete body, but after those of a complete one. When the route
+    has ended, `put` discards messages, so that reading from the socket never waits for it.
     """
 
     def __init__(self) -> None:
@@ -204,7 +204,7 @@ class Inbox:
     async def take(self) -> ASGIReceiveEvent:
         while not self._messages and not self._disconnected:
             await self._changed.wait()
-        if self._disconnected:
+        if self._disconnected and not self._has_end_of_body():
             return {"type": "http.disconnect"}
         message = self._messages.popleft()
         self._bytes -= len(cast(dict[str, Any], message).get("body", b""))
@@ -216,11 +216,15 @@ class Inbox:
 
         In the first case no task has to wait in `take`, and a disconnect calls `on_disconnect`.
         """
-        messages = cast(deque[dict[str, Any]], self._messages)
-        if self._disconnected or not messages or messages[-1]["more_body"]:
+        if not self._has_end_of_body():
             return None
         self._on_disconnect = on_disconnect
-        return b"".join(message["body"] for message in messages)
+        if self._disconnected:
+            on_disconnect()
+        return b"".join(cast(dict[str, Any], message)["body"] for message in self._messages)
+
+    def _has_end_of_body(self) -> bool:
+        return bool(self._messages) and not cast(dict[str, Any], self._messages[-1])["more_body"]
 
     def finish(self) -> None:
         self._finished = True

@@ -128,7 +128,24 @@ class EngineRequest(TrioRequest):
     body_class = Body  # type: ignore[assignment]  # it has all that Quart uses
     body: Body  # type: ignore[assignment]
     nursery: trio.Nursery
-    """Ends when the response is complete or the client disconnects."""
+    """Ends when the response is complete; see also `cancel_on_disconnect`."""
+    _has_client_left = False
+    _needs_client = False
+
+    def cancel_on_disconnect(self) -> None:
+        """Let the request end when its client leaves, or now if it has left. For streams, waits and prunes.
+
+        Without this, a request that changes something runs to its end once its body has arrived, as with dockerd.
+        """
+        self._needs_client = True
+        if self._has_client_left:
+            self.nursery.cancel_scope.cancel()
+
+    def client_left(self) -> None:
+        """Take note that the client has disconnected after it has sent the whole request."""
+        self._has_client_left = True
+        if self._needs_client or self.method in ("GET", "HEAD"):
+            self.nursery.cancel_scope.cancel()
 
     @property
     def state(self) -> Mapping[str, Any]:

@@ -1,26 +1,23 @@
 """Long responses: progress and events as JSON messages, frames of output, archives.
 
-Each yielded piece is sent at once as one chunk. The work for a response is cancelled when the client disconnects,
-except with `run_detached`.
+Each yielded piece is sent at once as one chunk. The work for such a response is cancelled when the client disconnects.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, nullcontext
-from typing import Any, TypeVar, cast
+from contextlib import aclosing
+from typing import Any, cast
 
 import msgspec
 import trio
 from quart import Response
-from werkzeug.exceptions import TooManyRequests
 
-from engine.api.http.errors import TOO_MUCH_MEMORY, bugs, is_bug, status_and_message
+from engine.api.http.errors import bugs, is_bug, status_and_message
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON
-from engine.lib.concurrency.quotas import Charge
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError
 
 JSON_LINES = "application/jsonl"
 NDJSON = "application/x-ndjson"
@@ -30,8 +27,6 @@ RECORD_SEPARATOR = b"\x1e"
 
 _FRAME_HEAD = struct.Struct(">BxxxL")
 
-T = TypeVar("T")
-_TASK_BYTES = 8 << 10
 Emit = Callable[[object], Awaitable[None]]
 """Sends one message; waits while the client is slow."""
 
@@ -47,6 +42,7 @@ def raw_response(chunks: AsyncIterator[bytes], content_type: str) -> Response:
     An error after the first chunk closes the connection, so that a client does not take a part of an archive for the
     whole.
     """
+    current_request().cancel_on_disconnect()
     return Response(chunks, content_type=content_type)
 
 
@@ -74,7 +70,7 @@ def json_stream(messages: AsyncIterator[object], content_type: str = JSON, *, li
             async for message in source:
                 yield prefix + encode(message) + line_end
 
-    return Response(lines(), content_type=content_type)
+    return raw_response(lines(), content_type)
 
 
 async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_ok: bool = False) -> Response:
@@ -97,6 +93,7 @@ async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_
             except Exception as error:
                 failures.append(error)
 
+    current_request().cancel_on_disconnect()
     current_request().spawn(run, name="progress")
     first = await _next(incoming)
     if first is None and failures and not always_ok:
@@ -123,43 +120,6 @@ def error_line(error: Exception) -> dict[str, object]:
     code = error.exit_code if isinstance(error, DriverError) else 0
     detail: dict[str, object] = {"code": code} if code else {}
     return {"errorDetail": {**detail, "message": message}, "error": message}
-
-
-async def run_detached(nursery: trio.Nursery, work: Callable[[], Awaitable[T]], charge: Charge | None) -> T:
-    """Run work that continues if its client disconnects, and return its result.
-
-    Args:
-        nursery: The engine's nursery, with which the work ends.
-        work: The work to run. Its exception is raised here.
-        charge: Pays for the task as long as it runs, so that a client cannot leave any number of them behind.
-
-    Raises:
-        TooManyRequests: The client's quota is used up.
-    """
-    if charge is not None and not charge.resize(_TASK_BYTES):
-        raise TooManyRequests(TOO_MUCH_MEMORY)
-    results: list[T] = []
-    failures: list[Exception] = []
-    done = trio.Event()
-
-    async def run() -> None:
-        try:
-            with charge or nullcontext():
-                results.append(await work())
-        except Exception as error:
-            if is_bug(error):
-                bugs.report(error)
-            failures.append(error)
-        finally:
-            done.set()
-
-    nursery.start_soon(run, name="detached request")
-    await done.wait()
-    for failure in failures:
-        raise failure
-    if not results:
-        raise DriverError("engine", "the engine is stopping", kind=ErrorKind.UNAVAILABLE, retriable=True)
-    return results[0]
 
 
 async def _next(incoming: trio.MemoryReceiveChannel[object]) -> object | None:

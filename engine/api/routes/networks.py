@@ -41,6 +41,7 @@ def blueprint(networks: NetworkOperations, connections: ContainerConnections, vi
 
     @routes.post("/networks/prune")
     async def prune() -> Response:
+        request.cancel_on_disconnect()
         removed = await networks.prune(Query.of(request).filters(), cause_of(request))
         return json_response({"NetworksDeleted": removed or None})
 

@@ -106,6 +106,7 @@ def blueprint(volumes: VolumeOperations, swarm: SwarmAccess, data_root: str) -> 
 
     @routes.post("/volumes/prune")
     async def prune() -> Response:
+        request.cancel_on_disconnect()
         filters = Query.of(request).filters()
         include_named = _prunes_named(filters.get("all"), request.api_version)
         filters.validate(PRUNE_FILTERS - {"until"} | {"all", PROTECTED})

@@ -204,6 +204,51 @@ def test_a_stop_continues_after_its_client_disconnects(engine: Engine) -> None:
     engine.wait_for(lambda: status_of(engine, "deaf") == "exited")
 
 
+@pytest.mark.slow
+def test_a_complete_request_is_carried_out_although_its_client_hangs_up_at_once(engine: Engine) -> None:
+    def send(method: str, path: str, body: object = None) -> None:
+        data = b"" if body is None else json.dumps(body).encode()
+        fields = f"Host: x\r\nContent-Type: application/json\r\nContent-Length: {len(data)}"
+        head = f"{method} {path} HTTP/1.1\r\n{fields}\r\n\r\n"
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(engine.socket))
+            client.sendall(head.encode() + data)
+
+    since = time.time()
+    container = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0}
+    for action, *request in (
+        ("volume create", "POST", "/volumes/create", {"Name": "rude"}),
+        ("network create", "POST", "/networks/create", {"Name": "rude"}),
+        ("image tag", "POST", "/images/busybox/tag?repo=rude"),
+        ("container create", "POST", "/containers/create?name=first", container),
+        ("container rename", "POST", "/containers/first/rename?name=rude"),
+        ("container start", "POST", "/containers/rude/start"),
+        ("container pause", "POST", "/containers/rude/pause"),
+        ("container unpause", "POST", "/containers/rude/unpause"),
+        ("container update", "POST", "/containers/rude/update", {"PidsLimit": 50}),
+        ("network connect", "POST", "/networks/rude/connect", {"Container": "rude"}),
+        ("network disconnect", "POST", "/networks/rude/disconnect", {"Container": "rude"}),
+        ("container exec_create", "POST", "/containers/rude/exec", {"Cmd": ["true"]}),
+        ("container commit", "POST", "/commit?container=rude"),
+        ("container restart", "POST", "/containers/rude/restart"),
+        ("container kill", "POST", "/containers/rude/kill?signal=WINCH"),
+        ("container stop", "POST", "/containers/rude/stop"),
+        ("container destroy", "DELETE", "/containers/rude?force=1"),
+        ("image untag", "DELETE", "/images/rude"),
+        ("network destroy", "DELETE", "/networks/rude"),
+        ("volume destroy", "DELETE", "/volumes/rude"),
+    ):
+        send(*request)
+
+        def has_happened(action: str = action, since: float = since) -> bool:
+            lines = engine.request("GET", f"/events?since={since:.9f}&until={time.time():.9f}")[1].splitlines()
+            return any(f"{event['Type']} {event['Action']}".startswith(action) for event in map(json.loads, lines))
+
+        engine.wait_for(has_happened)
+        since = time.time()
+    assert "Traceback" not in engine.log.read_text()
+
+
 def events(engine: Engine, name: str) -> list[str]:
     container = engine.json(f"/containers/{name}/json")["Id"]
     query = f"since=1&until={time.time():.9f}&filters={quote(json.dumps({'container': [container]}))}"

@@ -106,6 +106,7 @@ async def test_a_client_that_disconnects_before_a_hijack_is_no_error(caplog: pyt
         @app.route("/late", methods=["POST"])
         async def late() -> Response:
             try:
+                current_request().cancel_on_disconnect()
                 waiting.set()
                 await trio.sleep_forever()
             finally:

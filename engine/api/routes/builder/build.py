@@ -73,6 +73,7 @@ def blueprint(
     @routes.post("/build/prune")
     async def prune() -> Response:
         request = current_request()
+        request.cancel_on_disconnect()
         query = Query.of(request)
         options = replace(_parse_prune(query, request, store.clock.now_ns()), dry_run=is_dry_run(query.filters()))
         has_match = matches_label_filters(query.filters(), None)  # The records have no labels.

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 
-import trio
 from quart import Blueprint, Response
 
 from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal
@@ -15,7 +13,6 @@ from engine.api.create_request import CreateBody, convert_create_body, discarded
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
-from engine.api.http.streaming import run_detached
 from engine.api.params import Query, cause_of
 from engine.lib.errors import DriverError, Reason, Rejected, prefixed
 from engine.lib.printable import printable
@@ -40,9 +37,8 @@ def blueprint(
     checkpoints: CheckpointOperations,
     refusals: Refusals,
     settings: LiveSettings,
-    nursery: trio.Nursery,
 ) -> Blueprint:
-    """Return the routes. Stops are requested in the nursery, so that they continue if the client disconnects."""
+    """Return the routes."""
     routes = Blueprint("containers", __name__)
 
     @routes.post("/containers/create")
@@ -66,10 +62,8 @@ def blueprint(
 
     @routes.post("/containers/<name>/stop")
     async def stop(name: str) -> Response:
-        request_stop = partial(
-            containers.stop, containers.find(name), _stop_options(Query.of(request)), cause_of(request)
-        )
-        await containers.wait_for_stop(await run_detached(nursery, request_stop, request.new_charge()))
+        state = await containers.stop(containers.find(name), _stop_options(Query.of(request)), cause_of(request))
+        await containers.wait_for_stop(state)
         return empty(204)
 
     @routes.post("/containers/<name>/restart")
@@ -116,6 +110,7 @@ def blueprint(
 
     @routes.post("/containers/prune")
     async def prune() -> Response:
+        request.cancel_on_disconnect()
         removed, reclaimed_bytes = await pruner.prune(Query.of(request).filters(), cause_of(request))
         return json_response({"ContainersDeleted": removed or None, "SpaceReclaimed": reclaimed_bytes})
 

@@ -92,6 +92,7 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
 
     @routes.post("/images/prune")
     async def prune() -> Response:
+        request.cancel_on_disconnect()
         records, reclaimed_bytes = await removals.prune(Query.of(request).filters(), cause_of(request))
         return json_response({"ImagesDeleted": records or None, "SpaceReclaimed": reclaimed_bytes})
 
