@@ -164,6 +164,8 @@ class ExecOperations:
     ) -> None:
         """Attach the client, start the exec, and return when the client has left or the exit is in the log.
 
+        Without an attached stream, this returns when the process has started, as dockerd does.
+
         Args:
             state: The exec, as `starting` yields it.
             command: The request, whose `tty` decides whether the client gets frames, whatever the process has. A client
@@ -173,7 +175,8 @@ class ExecOperations:
             cause: Who starts the exec.
         """
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._attach, state, command.tty, client, cause, name="exec attach")
+            if state.spec.attach_stdin or state.spec.attach_stdout or state.spec.attach_stderr:
+                await nursery.start(self._attach, state, command.tty, client, cause, name="exec attach")
             after = await self._start(command, cause)
             if after.error:
                 nursery.cancel_scope.cancel()

@@ -478,3 +478,21 @@ def test_a_bind_in_dockers_data_root_is_warned_of_with_the_right_path(engine: En
     binds = ["/var/lib/docker/containers/:/var/lib/docker/containers:ro", "/var/lib/docker-apps:/apps"]
     (warning,) = engine.post("/containers/create", {"Image": "busybox", "HostConfig": {"Binds": binds}})["Warnings"]
     assert warning.endswith(f"Its own are in {engine.data_root}/containers.")
+
+
+def test_an_exec_without_streams_answers_when_it_has_started(engine: Engine) -> None:
+    create(engine, "host", Cmd=["sleep", "1000"])
+    engine.cli("start", "host")
+    exec_id = engine.post("/containers/host/exec", {"Cmd": ["sleep", "1000"]})["Id"]
+    assert engine.request("POST", f"/exec/{exec_id}/start", {})[0] == 200
+    assert engine.json(f"/exec/{exec_id}/json")["Running"]
+
+
+@pytest.mark.slow
+def test_a_background_child_of_an_exec_can_write_after_its_client_has_left(engine: Engine) -> None:
+    create(engine, "host", Cmd=["sleep", "1000"])
+    engine.cli("start", "host")
+    child = "until [ -e /go ]; do sleep 0.1; done; head -c 1000000 /dev/zero && echo late >&2 && touch /survived"
+    engine.cli("exec", "host", "sh", "-c", f"({child}) &")
+    engine.cli("exec", "host", "touch", "/go")
+    engine.wait_for(lambda: engine.cli("exec", "host", "test", "-e", "/survived", check=False).returncode == 0)

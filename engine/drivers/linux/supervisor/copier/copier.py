@@ -49,6 +49,8 @@ GRACE_S = 2.0
 """How long the output of an ended process may stay open because a child of it holds it, as in moby."""
 LATE_BYTES_MAX = 4 << 20
 """How much is read after that: more than two pipes hold. A child that never stops writing must not prevent the end."""
+DISCARDED_MAX = 256
+"""How many outputs of ended execs are still read for their background children. Further ones are closed."""
 LEFT_INPUT_BYTES_MAX = 1 << 20
 """While disconnected clients have left this much unread input, that of further ones is dropped."""
 PARKED_MAX = 64
@@ -142,6 +144,7 @@ class Copier:
         """The clients that wait for a process, by container and exec."""
         self._clients: dict[int, Client] = {}
         self._closings: set[Closing] = set()
+        self._discarded: set[int] = set()
         self._hung_terminals: dict[int, tuple[Stream, float]] = {}
         self._log_requests: dict[tuple[str, str, int, str], Done] = {}
         """The callbacks of pending log requests, by container, exec, run and action."""
@@ -411,10 +414,30 @@ class Copier:
             if data:
                 stream.late_bytes += len(data)
                 self._distribute(stream, fd, data)
-            else:
-                self._end_output(stream, fd)
+                continue
+            if stream.key[1] and not stream.tty and len(self._discarded) < DISCARDED_MAX:
+                self._discard_from(os.dup(fd))
+            self._end_output(stream, fd)
         if stream.outputs:
             stream.deadline = time.monotonic()
+
+    def _discard_from(self, fd: int) -> None:
+        """Read an output to its end, so that a background child of an exec does not get SIGPIPE."""
+
+        def discard(events: int) -> None:
+            try:
+                if self._pipes.read(fd, READ_SIZE):
+                    return
+            except BlockingIOError:
+                return
+            except OSError:
+                pass
+            self._loop.unwatch(fd)
+            self._discarded.remove(fd)
+            os.close(fd)
+
+        self._discarded.add(fd)
+        self._loop.watch(fd, discard)
 
     def _end_output(self, stream: Stream, fd: int) -> None:
         self._loop.unwatch(fd)
