@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -496,3 +497,11 @@ def test_a_background_child_of_an_exec_can_write_after_its_client_has_left(engin
     engine.cli("exec", "host", "sh", "-c", f"({child}) &")
     engine.cli("exec", "host", "touch", "/go")
     engine.wait_for(lambda: engine.cli("exec", "host", "test", "-e", "/survived", check=False).returncode == 0)
+
+
+@pytest.mark.native_runtime("runc before 1.3 gives it 755")
+def test_a_file_that_is_created_as_a_mount_point_is_not_executable(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "settings").touch()
+    (tmp_path / "folder").mkdir()
+    engine.cli("run", "--rm", f"-v{tmp_path}/folder:/app", f"-v{tmp_path}/settings:/app/settings", "busybox", "true")
+    assert (tmp_path / "folder/settings").stat().st_mode & 0o777 == 0o644

@@ -160,7 +160,7 @@ def _layers_below(layer: RootfsPlan, mountpoint: str) -> tuple[str, RootfsPlan]:
 
 
 def open_destination(root_fd: int, path: bytes, uids: Uids, *, directory: bool) -> int:
-    """Return an O_PATH descriptor of `path` inside the root. What is missing is created with mode 0755."""
+    """Return an O_PATH descriptor of `path` inside the root. What is missing is created: 0755, or 0644 for a file."""
     try:
         return kernel.open_in_root(root_fd, path, os.O_PATH)
     except FileNotFoundError:
@@ -239,7 +239,7 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
     if directory:
         os.mkdir(name, 0o755, dir_fd=parent)
     else:
-        os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o755, dir_fd=parent))
+        os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o644, dir_fd=parent))
 
 
 def mount_one(
