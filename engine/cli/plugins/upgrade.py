@@ -7,7 +7,6 @@ takes the snapshot, checks the result and rolls back.
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import signal
 import subprocess
@@ -15,7 +14,7 @@ import sys
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
 from typing import Any
@@ -26,16 +25,13 @@ from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.lib.clock import SECOND_NS
-from engine.lib.gocompat.duration import parse_duration_with_days
+from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
 """How long an engine that has gone during the upgrade may take to come back."""
 BROKEN = 4
 """The exit code for a project that may not work."""
-DURATION_NS_MAX = 3650 * 86_400 * SECOND_NS
-_COMPOSE = "com.docker.compose."
 _COMMANDS = {
     "stop": ("stop",),
     "up": ("up", "--detach", "--no-deps", "--no-build", "--pull=never", "--remove-orphans=false"),
@@ -96,7 +92,7 @@ class _Run:
         if arguments.min_age and (ambiguous := compose_model.pulled_or_built(model)):
             problem = f"--min-age cannot tell the age of {ambiguous[0]}, which has both `image` and `build`"
             raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
-        overrides = compose_model.namespace_overrides(model, self._first_containers())
+        overrides = compose_model.namespace_overrides(model, first_containers(self._client, self.name))
         return {
             "Services": compose_model.services(model, self._compose.hashes(self.name, overrides)),
             "Networks": compose_model.network_hashes(model),
@@ -107,15 +103,9 @@ class _Run:
             "RemoveOrphans": arguments.remove_orphans,
             "NoRollback": arguments.no_rollback,
             "DryRun": arguments.dry_run,
-            "Timeout": _duration_ns("--timeout", arguments.timeout),
-            "MinAge": _duration_ns("--min-age", arguments.min_age),
+            "Timeout": duration_of("--timeout", arguments.timeout),
+            "MinAge": duration_of("--min-age", arguments.min_age),
         }
-
-    def _first_containers(self) -> dict[str, str]:
-        """Return the id of each service's first container."""
-        rows = _containers(self._client, f"{_COMPOSE}project={self.name}", f"{_COMPOSE}oneoff=False")
-        rows.sort(key=lambda row: row["Names"], reverse=True)
-        return {row["Labels"].get(f"{_COMPOSE}service", ""): row["Id"] for row in rows}
 
     def _pull(self, selected: Collection[str]) -> list[str]:
         """Pull the images of these services, and return the services for which that has failed."""
@@ -214,7 +204,7 @@ def _run(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     run = None
     try:
-        _lock(_folder(arguments))
+        _lock(folder_of(arguments))
         run = _Run(client, Compose(client, arguments), arguments)
         outcome = run.upgrade()
     except (CommandError, KeyboardInterrupt) as error:
@@ -225,19 +215,8 @@ def _run(client: Client, arguments: Namespace) -> None:
     raise SystemExit(outcome["ExitCode"])
 
 
-def _duration_ns(option: str, text: str) -> int:
-    with suppress(ValueError):
-        if 0 <= (duration_ns := parse_duration_with_days(text or "0")) <= DURATION_NS_MAX:
-            return duration_ns
-    raise CommandError(f"{option} needs a duration of up to ten years, such as 3d or 12h: {text}")
-
-
 def _docker(client: Client, *words: str) -> int:
     return subprocess.run([*client.docker, *words], stdout=subprocess.DEVNULL, check=False).returncode
-
-
-def _containers(client: Client, *labels: str) -> list[Any]:
-    return list(client.json("GET", "/containers/json", {"all": True, "filters": json.dumps({"label": labels})}))
 
 
 def _lock(folder: str) -> None:
@@ -251,22 +230,11 @@ def _lock(folder: str) -> None:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
 
 
-def _folder(arguments: Namespace) -> str:
-    folders: list[str] = [*arguments.project_directory[-1:], *map(os.path.dirname, arguments.file), os.curdir]
-    return os.path.abspath(folders[0])
-
-
 def _record_failure(client: Client, run: _Run | None, arguments: Namespace, failure: str) -> None:
     """Let the engine raise its warning, because nobody may be reading this output."""
     with suppress(CommandError):  # The engine is away, or busy with this project. The user sees the first error.
-        for project in [run.name] if run else arguments.project_name[-1:] or _projects_in_folder(client, arguments):
+        for project in [run.name] if run else arguments.project_name[-1:] or projects_in_folder(client, arguments):
             client.json("POST", _path(project, "report"), {"failure": failure})
-
-
-def _projects_in_folder(client: Client, arguments: Namespace) -> Sequence[str]:
-    """Return the projects that were deployed from this folder, for when Compose cannot read its file."""
-    rows = _containers(client, f"{_COMPOSE}project.working_dir={_folder(arguments)}")
-    return sorted({project for row in rows if (project := row["Labels"].get(f"{_COMPOSE}project"))})
 
 
 def _path(name: str, verb: str) -> str:

@@ -1,0 +1,47 @@
+"""What `docker upgrade` and `docker backup` need to know about the Compose project that the user has named."""
+
+from __future__ import annotations
+
+import json
+import os
+from argparse import Namespace
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from engine.cli.plugins.client import Client, CommandError
+from engine.lib.clock import SECOND_NS
+from engine.lib.gocompat.duration import parse_duration_with_days
+
+COMPOSE = "com.docker.compose."
+DURATION_NS_MAX = 3650 * 86_400 * SECOND_NS
+
+
+def containers_with(client: Client, *labels: str) -> list[Any]:
+    return list(client.json("GET", "/containers/json", {"all": True, "filters": json.dumps({"label": labels})}))
+
+
+def first_containers(client: Client, project: str) -> dict[str, str]:
+    """Return the id of each service's first container."""
+    rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
+    rows.sort(key=lambda row: row["Names"], reverse=True)
+    return {row["Labels"].get(f"{COMPOSE}service", ""): row["Id"] for row in rows}
+
+
+def folder_of(arguments: Namespace) -> str:
+    folders: list[str] = [*arguments.project_directory[-1:], *map(os.path.dirname, arguments.file), os.curdir]
+    return os.path.abspath(folders[0])
+
+
+def projects_in_folder(client: Client, arguments: Namespace) -> Sequence[str]:
+    """Return the projects that were deployed from this folder, for when Compose cannot read its file."""
+    rows = containers_with(client, f"{COMPOSE}project.working_dir={folder_of(arguments)}")
+    return sorted({project for row in rows if (project := row["Labels"].get(f"{COMPOSE}project"))})
+
+
+def duration_of(option: str, text: str) -> int:
+    """Return the value of an option in ns, or 0 for "". Raises CommandError."""
+    with suppress(ValueError):
+        if 0 <= (duration_ns := parse_duration_with_days(text or "0")) <= DURATION_NS_MAX:
+            return duration_ns
+    raise CommandError(f"{option} needs a duration of up to ten years, such as 3d or 12h: {text}")
