@@ -48,10 +48,12 @@ class LoadRequest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         quiet: Send no progress of layers.
         platforms: Load only these images of an index.
+        is_unnamed: Ignore the names in the archive.
     """
 
     quiet: bool = True
     platforms: tuple[Platform, ...] = ()
+    is_unnamed: bool = False
 
 
 class ImportRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -143,7 +143,7 @@ class ImageLoader:
             is_shadowed = (image.index, listed_for) in platforms_of_indexes
             if image.index is not None:
                 platforms_of_indexes.add((image.index, listed_for))
-            names = () if is_shadowed else _names(image.references)
+            names = () if is_shadowed or request.is_unnamed else _names(image.references)
             await self._add(add, documents, names, reported, emit, transfer.cause)
         return tuple(ImageID(image.config.digest) for image in loaded)
 

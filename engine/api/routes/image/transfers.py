@@ -37,7 +37,10 @@ def blueprint(images: ImageReactor) -> Blueprint:
     async def load() -> Response:
         cause = cause_of(request)
         body = request.body
-        options = LoadRequest(quiet=Query.of(request).flag("quiet", default=True), platforms=_platforms())
+        query = Query.of(request)
+        options = LoadRequest(
+            quiet=query.flag("quiet", default=True), platforms=_platforms(), is_unnamed=query.flag("unnamed")
+        )
 
         async def produce(emit: Emit) -> None:
             await images.load(body, options, emit, cause)
