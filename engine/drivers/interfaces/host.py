@@ -176,6 +176,13 @@ class ProcessTable(Protocol):
         """
         ...
 
+    async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
+        """Return whether a process has something mounted at a path that is not the host's present folder `source`.
+
+        It is False if the process has ended, or its table of mounts does not show that path. Raises DriverError.
+        """
+        ...
+
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         """Return `{"Titles": [...], "Processes": [[...], ...]}` for these pids.
 

@@ -304,6 +304,9 @@ class SimulatedProcessTable(Part):
     async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
         return min((path for path in self.machine.open_files if path.startswith(f"{folder}/")), default="")
 
+    async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
+        return False
+
     async def port_user(self, port: int, protocol: str, addresses: Collection[str]) -> None:
         return None
 

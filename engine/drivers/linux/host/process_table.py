@@ -6,6 +6,7 @@ The user's arguments determine the columns; only the PID column is required. Sou
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import os
 import stat
@@ -13,12 +14,14 @@ import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
+from pathlib import PurePath
 from typing import Any
 
 import trio
 
 from engine.drivers.interfaces.host import PortUser
-from engine.drivers.linux.host import listing, shells
+from engine.drivers.linux import mountinfo
+from engine.drivers.linux.host import listing, shells, user_paths
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
@@ -78,6 +81,13 @@ class ProcessTable:
         except OSError as error:
             raise DriverError("restore folder", f"cannot list the open files of a container: {error}") from error
 
+    async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
+        try:
+            real_path = await user_paths.access(source, partial(os.path.realpath, source))
+            return await trio.to_thread.run_sync(_has_other_mount, pid, destination, real_path, limiter=self._listings)
+        except OSError as error:
+            raise DriverError("snapshot", f"cannot list the mounts of a container: {error}") from error
+
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         for renamed in _RENAMED.finditer(arguments):
             column, header = renamed.groups()
@@ -94,6 +104,23 @@ class ProcessTable:
             reason = result.stderr.decode(errors="replace").split("\n")[0]
             raise DriverError("top", f"ps: {reason or f'exit status {result.returncode}'}")
         return table(result.stdout.decode(errors="replace"), pids)
+
+
+def _has_other_mount(pid: int, destination: str, source: str) -> bool:
+    """Compare tables of mounts. They follow a renamed or removed folder, and need no access to the container."""
+    try:
+        present = [mount for mount in mountinfo.read(f"/proc/{pid}/mountinfo") if mount.mount_point == destination]
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESRCH, errno.EINVAL):  # The process has ended.
+            return False
+        raise
+    path = PurePath(source)
+    above = [mount for mount in mountinfo.read() if path.is_relative_to(mount.mount_point)]
+    if not present or not above:
+        return False
+    holder = max(reversed(above), key=lambda mount: len(mount.mount_point))
+    expected = (holder.device, str(holder.root / path.relative_to(holder.mount_point)))
+    return all((mount.device, mount.root) != expected for mount in present)
 
 
 def _listening_ports(pids: Sequence[int]) -> frozenset[int]:
