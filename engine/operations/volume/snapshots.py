@@ -69,7 +69,7 @@ from engine.planning.snapshot import (
     timestamp_of,
     unused_name,
 )
-from engine.reactors.volume.freezing import check_restored, users_of
+from engine.reactors.volume.freezing import DuringPause, check_restored, users_of
 from engine.reactors.volume.snapshots import SnapshotReactor
 
 logger = logging.getLogger("ishmael.snapshots")
@@ -88,6 +88,7 @@ class SnapshotTerms(NamedTuple):
         left_out: `SnapshotSpec.left_out` for each folder that has any, by its path.
         has_any_size: See `SnapshotSpec`.
         discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
+        during_pause: What else is saved at the moment of the snapshot.
         commands: Returns more commands for the transaction that completes the copy.
     """
 
@@ -97,6 +98,7 @@ class SnapshotTerms(NamedTuple):
     discards_present: bool = False
     left_out: Mapping[str, tuple[str, ...]] = {}
     has_any_size: bool = False
+    during_pause: DuringPause | None = None
 
 
 _MANUAL = SnapshotTerms()
@@ -214,7 +216,13 @@ class SnapshotOperations:
             self._reactor.freezer.check(map(data_in, volumes))
         async with self._begun(requests, cause):
             sizes = await self._reactor.copy(
-                requests, volumes, progress, cause, is_for_swap=False, stop_writers=stop_writers
+                requests,
+                volumes,
+                progress,
+                cause,
+                is_for_swap=False,
+                stop_writers=stop_writers,
+                during_pause=terms.during_pause,
             )
             self._check_sources(volumes)
             reports = [

@@ -6,9 +6,10 @@ says which containers must be unpaused (reactors/volume/snapshots.py).
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -32,6 +33,13 @@ _PAGE_EVENTS = 1024
 _CHANGING = (Status.PAUSING, Status.UNPAUSING)
 
 
+class DuringPause(NamedTuple):
+    """Something to do at the moment of a snapshot. The writers of `sources` are paused for it too."""
+
+    sources: Sequence[Data]
+    action: Callable[[], Awaitable[None]]
+
+
 class Freezer:
     """Freezes the sources of one group of snapshots at a time, so that none relies on the pauses of another."""
 
@@ -48,7 +56,9 @@ class Freezer:
             raise Rejected(Reason.NOT_IMPLEMENTED, f"an engine without cgroups cannot pause containers: {advice}")
 
     @asynccontextmanager
-    async def frozen(self, snapshots: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
+    async def frozen(
+        self, snapshots: Sequence[CreateSnapshot], cause: Cause, during: DuringPause | None = None
+    ) -> AsyncIterator[None]:
         """Pause the containers that can write to the snapshots' sources, and let no other start, during the block.
 
         Raises:
@@ -58,12 +68,15 @@ class Freezer:
         store = self._store
         async with self._lock:
             sources = [parse_data(snapshot.spec.source) for snapshot in snapshots]
+            sources += during.sources if during else ()
             await wait_for_snapshots(store, sources)
             writers = await self._settled(partial(self._writers, sources))
             self.check(sources)
             held = await self._hold(snapshots, writers, cause)
             try:
                 await self._wait_for_pauses(snapshots)
+                if during is not None:
+                    await during.action()
                 yield
                 last_position = store.log.position
             finally:
