@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import kept, legacy_deployments, plugin, snapshot, upgrade, volume
+from engine.aggregates import backup, kept, legacy_deployments, plugin, snapshot, upgrade, volume
 from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
@@ -30,6 +30,7 @@ from engine.aggregates.system import (
     segment,
 )
 
+BACKUP = backup.DECIDER
 BUILD = build.DECIDER
 BUILD_CACHE = cache.DECIDER
 CLUSTER = cluster.DECIDER
@@ -66,6 +67,7 @@ UPGRADE = upgrade.DECIDER
 VOLUME = volume.DECIDER
 
 ALL_DECIDERS: tuple[Decider[Any], ...] = (
+    BACKUP,
     BUILD,
     BUILD_CACHE,
     CONTAINER,

@@ -12,7 +12,8 @@ from quart import Blueprint
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import ContainerLookup
-from engine.api.routes import imports, networks, plugins, snapshots, undo, upgrades, volumes
+from engine.api.restore_gate import RestoreGate
+from engine.api.routes import backups, imports, networks, plugins, snapshots, undo, upgrades, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
     attach,
@@ -42,7 +43,10 @@ def create_app(backends: Backends) -> EngineApp:
     app.any_host_name = config.tls is not None
     if (identifier := backends.client_identifier) is not None:
         app.container_lookup = ContainerLookup(identifier, partial(_container_name, backends.store))
-    app.innermost = (UpgradeGate(backends.upgrade_sessions, backends.store.views),)
+    app.innermost = (
+        UpgradeGate(backends.upgrade_sessions, backends.store.views),
+        RestoreGate(backends.store.views.backups),
+    )
     for blueprint in blueprints(backends):
         app.register_blueprint(blueprint)
     return app
@@ -85,7 +89,8 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         registry.blueprint(backends.images.queries),
         networks.blueprint(backends.networks, backends.connections, store.views),
         volumes.blueprint(backends.volumes, backends.swarm, config.data_root),
-        snapshots.blueprint(store, backends.snapshots, backends.retention),
+        snapshots.blueprint(store, backends.snapshots, backends.backups.projects, backends.retention),
+        backups.blueprint(store, backends.backups),
         imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),
         upgrades.blueprint(backends.upgrades, backends.rollbacks, backends.swarm),

@@ -16,6 +16,7 @@ from engine.api.routes.system.info import InfoDrivers
 from engine.builder.loader import BuilderLoader
 from engine.drivers.interfaces.host import ClientIdentifier, Explainer
 from engine.eventlog.store import StateStore
+from engine.operations.backup.runs import BackupRuns
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.connections import ContainerConnections
 from engine.operations.container.console import ContainerConsole
@@ -81,6 +82,7 @@ class Backends:
     networks: NetworkOperations
     volumes: VolumeOperations
     snapshots: SnapshotOperations
+    backups: BackupRuns
     undo: UndoOperations
     successors: SuccessorRemover
     upgrades: UpgradeRuns

@@ -33,7 +33,7 @@ DELETING = ActionGroup(
     Risk.PLAIN,
     "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
     "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
-    "snapshot.remove undo.forget upgrade.remove",
+    "snapshot.remove undo.forget upgrade.remove backup.remove",
     "They delete data.",
 )
 GROUPS = (
@@ -90,7 +90,11 @@ GROUPS = (
         "Images contain files, environments and build arguments.",
     ),
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
-    ActionGroup(Risk.SECRETS, "snapshot.create snapshot.diff", "They read the folders of containers as root."),
+    ActionGroup(
+        Risk.SECRETS,
+        "snapshot.create snapshot.diff backup.run backup.check",
+        "They read the folders of containers as root.",
+    ),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
     ActionGroup(Risk.SECRETS, "container.set-egress", "It can open the host and its metadata service to a container."),
     ActionGroup(Risk.SECRETS, "swarm.unlockkey debug.inspect", "They show a key, or the engine's internals."),
@@ -113,6 +117,7 @@ GROUPS = (
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
         "exec.kill drift.check upgrade.plan upgrade.continue upgrade.report "
+        "backup.continue backup.report backup.restore backup.finish "
         "supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),

@@ -17,6 +17,8 @@ from engine.daemon.reactors import Reactors
 from engine.drivers.interfaces.drivers import Drivers
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
+from engine.operations.backup.data import ProjectSnapshots
+from engine.operations.backup.runs import BackupRuns
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.connections import ContainerConnections
 from engine.operations.container.console import ContainerConsole
@@ -60,8 +62,7 @@ def create_backends(
     sizes = reactors.sizes
     swarm = SwarmAccess(store, retention, None if read_only else _swarm_backend(drivers, reactors))
     networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
-    snapshots = reactors.snapshot_operations
-    volumes = VolumeOperations(store, settings, reactors.volumes, snapshots, retention, sizes, reactors.dry_runs)
+    volumes = _volume_operations(store, settings, reactors)
     consoles = Consoles(drivers.streams)
     upgrades, rollbacks = _upgrades_and_rollbacks(store, settings, drivers, reactors)
     return Backends(
@@ -87,7 +88,8 @@ def create_backends(
         image_removals=ImageRemovals(store, reactors.images, retention, reactors.dry_runs),
         networks=networks,
         volumes=volumes,
-        snapshots=snapshots,
+        snapshots=reactors.snapshot_operations,
+        backups=_backup_runs(store, settings, drivers, reactors),
         undo=reactors.undo_operations,
         successors=_successor_remover(store, reactors, networks, volumes),
         upgrades=upgrades,
@@ -105,6 +107,20 @@ def create_backends(
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _volume_operations(store: StateStore, settings: LiveSettings, reactors: Reactors) -> VolumeOperations:
+    snapshots = reactors.snapshot_operations
+    return VolumeOperations(
+        store, settings, reactors.volumes, snapshots, reactors.retention, reactors.sizes, reactors.dry_runs
+    )
+
+
+def _backup_runs(store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors) -> BackupRuns:
+    snapshots = reactors.snapshot_operations
+    survey = DataSurvey(store, settings, snapshots, drivers.snapshots)
+    projects = ProjectSnapshots(store, survey, snapshots, drivers.snapshots, drivers.process_table)
+    return BackupRuns(store, projects, snapshots, drivers.snapshots)
 
 
 def _upgrades_and_rollbacks(

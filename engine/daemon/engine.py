@@ -37,7 +37,7 @@ from engine.daemon.daemon_events import DaemonEventRecorder
 from engine.daemon.listeners import unix_listener
 from engine.daemon.monitoring.conditions import checks
 from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
-from engine.daemon.monitoring.conditions.projects import failed_restores, failing_containers, upgrades
+from engine.daemon.monitoring.conditions.projects import backups, failed_restores, failing_containers, upgrades
 from engine.daemon.monitoring.conditions.services import ServiceCheck
 from engine.daemon.monitoring.conditions.swarm import swarm_conditions
 from engine.daemon.monitoring.startup import start_tracing, start_webhooks
@@ -295,6 +295,7 @@ class Engine:
             partial(checks.lost_networks, views),
             partial(checks.stuck_steps, store),
             partial(upgrades, views),
+            partial(backups, store),
             partial(failing_containers, store, self._reactors.project_observer),
             partial(failed_restores, store),
             partial(checks.dropped_output, views, drivers.runtime, config.exec_root),

@@ -8,8 +8,7 @@ from datetime import UTC, datetime
 from itertools import count
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.snapshot import ProjectData, SnapshotState
-from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
+from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
 from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL, excluded_paths, included_paths
@@ -185,33 +184,6 @@ def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeSta
         problem = f"there is no volume, and no folder that the label {SNAPSHOT_LABEL} names"
         raise Rejected(Reason.INVALID, "; ".join(warnings) or problem)
     return sources, warnings
-
-
-def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
-    """Like `chosen_sources`, for the containers and volumes of a Compose project.
-
-    The warnings also name the data that would be lost if the project were moved to another host.
-    """
-    containers = views.containers.of_scope(f"project/{name}")
-    if not containers:
-        remedy = "after `docker compose down`, run `docker compose create` first"
-        raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {name}; {remedy}")
-    volumes = [each.name for each in views.volumes if each.labels.get(PROJECT_LABEL) == name and has_own_files(each)]
-    sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views)
-    images = {}
-    for state in containers:
-        digests = views.images.names_of(state.image_id).digests
-        images[(state.config.labels or {}).get(SERVICE_LABEL, state.name)] = min(digests, default=state.image_id)
-        for point in state.mounts:
-            data = source_of(point, views)
-            is_saved = data is not None and any(is_within(data, data_in(source)) for source in sources)
-            if point.type == "bind" and point.rw and not is_saved:
-                remedy = f"name a folder in the label {SNAPSHOT_LABEL} of {state.name}; single files cannot be saved"
-                warnings.append(f"{point.source} is left out: {remedy}")
-            elif is_saved and (volume := views.volumes.get(point.name)) is not None and volume.anonymous:
-                problem = "it is saved, but Compose will not find it after an import"
-                warnings.append(f"volume {volume.name} ({point.destination} in {state.name}) is anonymous: {problem}")
-    return ProjectData(name=name, sources=tuple(source.name for source in sources), images=images), sources, warnings
 
 
 def _data_of_container(name: str, views: Views) -> list[Data]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from engine.aggregates.values.image.platform import Platform
+from engine.projections.backups import Backups
 from engine.projections.base import Projection
 from engine.projections.builds import Builds
 from engine.projections.containers import Containers
@@ -32,6 +33,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: Snapshots = msgspec.field(default_factory=Snapshots)
     kept: KeptObjects = msgspec.field(default_factory=KeptObjects)
     upgrades: Upgrades = msgspec.field(default_factory=Upgrades)
+    backups: Backups = msgspec.field(default_factory=Backups)
     image_uses: ImageUses = msgspec.field(default_factory=ImageUses)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
@@ -56,6 +58,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.volumes,
             self.snapshots,
             self.upgrades,
+            self.backups,
             self.execs,
             self.events,
             self.steps,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from engine.aggregates import upgrade
+from engine.aggregates import backup, upgrade
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Recorded
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UpgradeState
@@ -54,6 +54,7 @@ def why_project(
         verdict = failed[0].verdict if failed else f"No container of the Compose project {project} has failed."
         facts.append(("last upgrade", "none"))
     facts += _about_upgrades(state, history)
+    facts += _about_backups(state_of(log, backup.DECIDER, project), times)
     facts += (("containers", container.verdict) for container in containers[:CONTAINERS_SHOWN])
     if not containers or len(containers) > CONTAINERS_SHOWN:
         facts.append(("containers", f"{len(containers) - CONTAINERS_SHOWN} more" if containers else "none"))
@@ -89,6 +90,14 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
             yield "only paused", ", ".join(last.paused_services)
     if held := sorted({version.service for version in state.held_versions}):
         yield "held back", f"versions of {', '.join(held)} that were rolled back; `docker upgrade --retry` deploys one"
+
+
+def _about_backups(state: backup.BackupState, times: LocalTime) -> Iterator[Fact]:
+    yield "last backup", f"{times.mark(state.succeeded_at)}, {state.backup_id}" if state.succeeded_at else "none"
+    if state.failure:
+        yield "failed backup", f"{times.mark(state.failed_at)}: {state.failure}"
+    if state.restore is not None:
+        yield "error", backup.unfinished_restore(state.project)
 
 
 def _is_removed(log: LogReader, stream: str) -> bool:

@@ -49,7 +49,8 @@ def find_stream(log: LogReader, reference: str, *, any_project: bool = False) ->
     if container:
         return f"container:{container}"
     has_default_network = any_project and bool(owner_of(log, NameKind.NETWORK, f"{name}_default"))
-    is_project = has_default_network or any(log.history(f"upgrade:{name}"))
+    has_backups = any_project and any(log.history(f"backup:{name}"))
+    is_project = has_default_network or has_backups or any(log.history(f"upgrade:{name}"))
     image = image_of(log, _full_image_name(name))
     if image and not is_project:
         return f"image:{image}"

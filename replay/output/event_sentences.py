@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import kept, plugin, snapshot, upgrade, volume
+from engine.aggregates import backup, kept, plugin, snapshot, upgrade, volume
 from engine.aggregates.builder.build import BuildEgressCounted
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
@@ -24,7 +24,7 @@ from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.values.network.egress import summary
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
-from engine.lib.gocompat.duration import human_duration
+from engine.lib.gocompat.duration import format_duration, human_duration
 from engine.lib.gocompat.units import human_size
 from engine.planning.upgrade.messages import described
 from replay.log.reader import name_of
@@ -271,6 +271,19 @@ def _own_sentence(event: Event) -> str:
             return f"could not restore its volume or folder: {event.error}"
         case snapshot.SnapshotSwapAbandoned():
             return "no longer keeps containers from starting on its volume or folder"
+        # Backups
+        case backup.BackupsWatched():
+            return f"a backup is due every {format_duration(event.every_ns)}"
+        case backup.BackupSucceeded():
+            return f"the backup {event.backup_id} is complete"
+        case backup.BackupFailed():
+            return f"the backup has failed: {event.failure}"
+        case backup.RestoreProgressed():
+            return "is being restored from a backup" + (", and has its data" if event.restore.has_data else "")
+        case backup.RestoreEnded():
+            return "was restored from a backup"
+        case backup.BackupsReset():
+            return "its backups are no longer watched"
         # Upgrades
         case upgrade.UpgradeBegan(upgrade=new):
             return f"upgrade {new.number} began: {described(new.changes)}"

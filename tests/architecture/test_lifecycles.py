@@ -14,6 +14,7 @@ from scripts.reference.lifecycles import CONTAINER, OTHERS, Lifecycle
 ROOT = Path(__file__).parents[2]
 EVENTS = {decider.name: decider.events for decider in EVERY_DECIDER}
 LEDGERS = {
+    "backup",
     "build_cache",
     "cluster",
     "content",

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 
 import msgspec
 import trio
 from quart import Blueprint, Response
 
+from engine.aggregates.backup import ReportDataImported
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.upgrade import check_unlocked
@@ -21,16 +23,19 @@ from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected, most_relevant_error
 from engine.lib.printable import printable
+from engine.operations.backup.data import ProjectSnapshots
 from engine.operations.volume.project_archives import TEMPORARY_NS, ProjectArchives
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
-from engine.planning.snapshot import chosen_sources, normalized, project_data
+from engine.planning.snapshot import chosen_sources, normalized
 from engine.planning.upgrade.targets import snapshots_of
 from engine.reactors.retention import RetentionPolicy
 
 PROGRESS_INTERVAL_S = 0.5
 
 
-def blueprint(store: StateStore, operations: SnapshotOperations, retention: RetentionPolicy) -> Blueprint:
+def blueprint(
+    store: StateStore, operations: SnapshotOperations, projects: ProjectSnapshots, retention: RetentionPolicy
+) -> Blueprint:
     routes = Blueprint("snapshots", __name__)
     snapshots = store.views.snapshots
 
@@ -43,17 +48,18 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
         query = Query.of(request)
         cause = cause_of(request)
         terms = SnapshotTerms(TEMPORARY_NS if query.flag("temporary") else None)
-        if not query.text("project"):
-            volumes, warnings = chosen_sources(query.all("of"), store.views)
-        elif query.all("of"):
+        if query.text("project") and query.all("of"):
             raise Rejected(Reason.INVALID, "specify either a project, or volumes, folders and containers")
+        if query.text("project"):
+            inventory = await projects.inventory(query.text("project"), services={})
+            warnings = list(projects.warnings(inventory))
+            take = partial(projects.take, inventory, query.text("name"), terms, cause=cause)
         else:
-            project, volumes, warnings = project_data(query.text("project"), store.views)
-            terms = terms._replace(project=project)
+            volumes, warnings = chosen_sources(query.all("of"), store.views)
+            take = partial(operations.create, volumes, query.text("name"), cause=cause, terms=terms)
 
         async def work(progress: Progress) -> object:
-            created = await operations.create(volumes, query.text("name"), progress, cause, terms)
-            return {"Snapshots": created, "Warnings": warnings}
+            return {"Snapshots": await take(progress), "Warnings": warnings}
 
         return await _with_progress(work)
 
@@ -116,10 +122,12 @@ def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
     async def import_project() -> Response:
         query = Query.of(request)
         pairs = (folder.rpartition("=") for folder in query.all("folder"))
-        places = {normalized(old): new and normalized(new) for old, _, new in pairs}
+        places = {normalized(old) if "/" in old else old: new and normalized(new) for old, _, new in pairs}
         project = query.text("project")
         others = query.all("volume")
-        result = await archives.import_archive(project, places, others, request.body, cause_of(request))
+        key = query.text("restore")
+        commands = [ReportDataImported(project=project, restore_key=key)] if key else []
+        result = await archives.import_archive(project, places, others, request.body, cause_of(request), commands)
         return json_response(dict(zip(("Restored", "Images", "Warnings"), result, strict=True)), 201)
 
 

@@ -172,7 +172,7 @@ def _volumes_and_containers(client: Client) -> list[str]:
 
 _SNAPSHOTS = Argument("snapshots", "VOLUME@NAME, FOLDER@NAME, or @NAME for all", "SNAPSHOT", "+", _references)
 _SNAPSHOT = Argument("snapshot", "VOLUME@NAME or FOLDER@NAME", "SNAPSHOT", complete=_references)
-_PROJECT = Argument("--project", "the volumes and marked folders of a Compose project", "PROJECT")
+_PROJECT = Argument("--project", "all data of a Compose project", "PROJECT")
 PLUGIN = Command(
     "snapshot",
     "Manage snapshots of volumes and folders",

@@ -7,14 +7,14 @@ has no other way to tell a complete archive from one that was cut off between tw
 from __future__ import annotations
 
 import tarfile
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import aclosing
 from itertools import combinations
 from typing import Annotated, Literal
 
 import msgspec
 
-from engine.aggregates.decider import Cause
+from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
 from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
@@ -87,15 +87,17 @@ class ProjectArchives:
         others: Collection[str],
         archive: AsyncIterator[bytes],
         cause: Cause,
+        commands: Sequence[Command] = (),
     ) -> tuple[list[str], Mapping[str, str], list[str]]:
         """Create the volumes of an archive, and fill empty folders. Return their names, the images, and warnings.
 
         Args:
             project: The project that the archive must be of.
-            places: The new path for the path of each folder in the archive, or "" to leave it out.
+            places: The new path for the path of each folder in the archive, or "" to leave it or a volume out.
             others: The volumes that may be created although their names do not begin with the project's.
             archive: The chunks of the archive.
             cause: The cause to record with the events.
+            commands: More commands for the transaction that commits the import.
         """
         store = self._store
         snapshots = self._snapshots
@@ -117,10 +119,10 @@ class ProjectArchives:
             requests[key] = CreateSnapshot(reference=f"{target.name}@{name}", at=store.clock.now_ns(), spec=spec)
         demoted = await snapshots.unpack(requests, rest, cause)
         imported = [store.views.snapshots.find(f"{target}@{name}") for target in names]
-        await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS))
+        await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS, lambda: commands))
         await snapshots.remove(imported, cause)
         warnings = [f"{path} was imported without its setuid bit, setgid bit or capabilities" for path in demoted]
-        for volume in filter(ANONYMOUS_VOLUME.fullmatch, volumes):
+        for volume in filter(ANONYMOUS_VOLUME.fullmatch, set(volumes).difference(others)):
             remedy = "to use it, declare it in the Compose file with `external: true` and this id as its `name`"
             warnings.append(f"volume {volume} is anonymous, so Compose will create an empty one instead; {remedy}")
         return names, index.images, warnings
@@ -130,14 +132,15 @@ class ProjectArchives:
         if index.project != project:
             raise Rejected(Reason.INVALID, f"the archive is of the project {index.project}, not of {project}")
         folders = {tree.source for tree in index.trees.values() if isinstance(parse_data(tree.source), Folder)}
-        if folders != places.keys():
+        skipped_volumes = {old for old, new in places.items() if not new and not old.startswith("/")}
+        if folders != places.keys() - skipped_volumes:
             listed = ", ".join(sorted(folders)) or "none"
             raise Rejected(Reason.INVALID, f"give one --folder OLD=NEW for each folder of the archive: {listed}")
         for tree in index.trees.values():
             check_volume_labels(tree.labels)
             if tree.labels != _own(tree.labels, project):
                 raise Rejected(Reason.INVALID, f"volume {tree.source} has the label of another project")
-            if tree.source not in folders:
+            if tree.source not in places:
                 check_snapshot_name(tree.source)
                 if self._store.views.volumes.get(tree.source) is not None:
                     raise Rejected(Reason.CONFLICT, f"volume {tree.source} already exists: remove it first")

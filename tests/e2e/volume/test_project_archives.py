@@ -31,7 +31,7 @@ services:
     stop_signal: SIGKILL
     command: sh -c 'while [ "$WRITES" ]; do for f in /config /data; do echo row >> $$f/rows; done; sleep 0.01; done; sleep 1000'
     volumes: [./config:/config, ./media:/media, data:/data]
-    labels: {ishmael.snapshot: /config}
+    labels: {ishmael.snapshot: -/media}
 volumes:
   data:
 """  # noqa: E501
@@ -72,7 +72,7 @@ def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_p
 def test_an_import_writes_only_a_complete_archive_and_only_to_its_destination(engine: Engine, tmp_path: Path) -> None:
     config, target = tmp_path / "config", tmp_path / "target"
     labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service", "config-hash")}
-    body = {"Image": "busybox", "Labels": labels | {"ishmael.snapshot": "/config"}}
+    body = {"Image": "busybox", "Labels": labels}
     config.mkdir()
     (config / "page").write_text("text")
     engine.post("/containers/create?name=db", body | {"HostConfig": {"Binds": [f"{config}:/config", "data:/data"]}})
@@ -191,7 +191,7 @@ def test_an_anonymous_volume_is_saved_and_imported_with_warnings(engine: Engine,
     engine.cli("create", "--name", "db", *OF_SHOP, "-v", "/var/lib/db", "-v", "shop_data:/data", "busybox")
     volumes = engine.out("volume", "ls", "-q")
     (warning,) = shell(engine, tmp_path, "docker snapshot export --project shop > shop.tar").stderr.splitlines()
-    assert "(/var/lib/db in db) is anonymous" in warning
+    assert "(/var/lib/db of shop) is anonymous" in warning
     engine.cli("rm", "-v", "db")
     engine.cli("volume", "rm", "shop_data")
     (warning,) = shell(engine, tmp_path, "docker snapshot import --project shop < shop.tar").stderr.splitlines()
@@ -202,9 +202,21 @@ def test_an_anonymous_volume_is_saved_and_imported_with_warnings(engine: Engine,
 def test_a_snapshot_of_a_project_without_data_is_refused_with_the_reason(engine: Engine, tmp_path: Path) -> None:
     route = "/snapshots/create?project=shop"
     assert "`docker compose create`" in refusal(engine, "POST", route)
-    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}:/config", "busybox")
-    for path in (route, "/snapshots/create?of=db"):
-        assert "no volume, and no folder that the label ishmael.snapshot names" in refusal(engine, "POST", path)
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}:/config:ro", "busybox")
+    assert "the project shop has no data" in refusal(engine, "POST", route)
+    assert "no folder that the label ishmael.snapshot names" in refusal(engine, "POST", "/snapshots/create?of=db")
+
+
+def test_an_export_fails_if_a_folder_is_gone_or_exchanged(engine: Engine, tmp_path: Path) -> None:
+    route, folder = "/snapshots/create?project=shop", tmp_path / "my db"
+    engine.cli("run", "-d", "--name", "db", *OF_SHOP, "-v", f"{folder}:/data", "busybox", "sleep", "1000")
+    assert engine.out("snapshot", "create", "--project", "shop", "--name", "one") == f"{folder}@one"
+    folder.rename(tmp_path / "away")
+    assert f"the folder {folder} of db is gone" in refusal(engine, "POST", route)
+    folder.mkdir()
+    assert "is not the one on which it has started" in refusal(engine, "POST", route)
+    (tmp_path / "away").rename(folder)
+    engine.cli("snapshot", "create", "--project", "shop")
 
 
 def test_the_archive_of_a_project_is_not_imported_as_one_volume(engine: Engine) -> None:

@@ -37,7 +37,7 @@ from tests.unit.api.harness import small_app, store
         ({"allow": ["read-only", "container.exec", "build.run"]}, "cannot allow build.run, container.exec"),
         ({"allow": ["container.*egress"]}, "cannot allow container.egress, container.set-egress"),
         ({"allow": ["*.kill"]}, "cannot allow exec.kill"),
-        ({"allow": ["*"]}, "cannot allow build.cancel"),
+        ({"allow": ["*"]}, "cannot allow backup.check"),
         ({"deny": ["volume.lits"]}, "no action matches volume.lits"),
         ({"path": "docker.sock"}, "must be absolute"),
         ({"mode": "rw"}, "must be octal"),

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from engine.aggregates.values.container.dependencies import Need
+from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 
 COMPOSE = "com.docker.compose."
@@ -51,6 +52,12 @@ def project_of(labels: Mapping[str, str] | None) -> str:
 def _is_project_name(text: str) -> bool:
     """Check a name once, because each request for one container looks at all others of its project."""
     return _PROJECT_NAME.fullmatch(text) is not None
+
+
+def check_project_name(name: str) -> None:
+    """Raise Rejected(INVALID) unless a project can have this name."""
+    if len(name) > _PROJECT_LENGTH_MAX or not _is_project_name(name):
+        raise Rejected(Reason.INVALID, f'invalid name of a project: "{name[:_PROJECT_LENGTH_MAX]}"')
 
 
 def scope_of(name: str, labels: Mapping[str, str] | None) -> str:

@@ -1,4 +1,4 @@
-"""The conditions of upgrades, of failed restores, and of containers that keep failing."""
+"""The conditions of upgrades and backups, of failed restores, and of containers that keep failing."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.container.compose import project_of
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
+from engine.lib.gocompat.duration import human_duration
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import failure_of_restore
@@ -31,6 +32,22 @@ def upgrades(views: Views) -> Iterator[Condition]:
                 cause=state.outcome.warning,
                 remedy=f"{more} The next `docker upgrade` that leaves nothing out ends this warning.",
             )
+
+
+def backups(store: StateStore) -> Iterator[Condition]:
+    """Report each project whose last backup has failed, or that has containers and has gone too long without one."""
+    now_ns = store.clock.now_ns()
+    for state in store.views.backups:
+        project = state.project
+        causes = [f"the last backup of {project} has failed: {state.failure}"] if state.failure else []
+        remedy = "The next `docker backup` that succeeds ends this warning."
+        if state.is_overdue(now_ns) and store.views.containers.of_scope(f"project/{project}"):
+            age = human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
+            causes.insert(0, f"no backup of {project} has succeeded for {age}")
+            remedy = f"Check its timer. {remedy} If none is wanted, run `docker backup reset {project}`."
+        if causes:
+            cause = "; ".join(causes)
+            yield Condition(kind="backup", subject=project, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
 def failing_containers(store: StateStore, observer: ProjectObserver) -> Iterator[Condition]:

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from engine.aggregates.snapshot import ProjectData, SnapshotSpec, SnapshotState
-from engine.aggregates.values.container.compose import PROJECT_LABEL
+from engine.aggregates.snapshot import SnapshotSpec, SnapshotState
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, overlap, parse_data
@@ -21,10 +20,8 @@ from tests.unit.planning.data.objects import (
     check,
     check_sentences,
     container,
-    image,
     mount,
     put,
-    service,
     volume,
 )
 
@@ -156,27 +153,3 @@ def test_names_are_resolved_to_volumes_and_folders(
         return [source.name for source in sources]
 
     check(chosen, expected)
-
-
-@pytest.mark.parametrize(
-    ("point", "sources", "warnings"),
-    [
-        (mount("data"), ("data", "own"), []),
-        (mount("unnamed"), ("own", "unnamed"), ["volume unnamed (/data in app) is anonymous"]),
-        (mount("/srv/share"), ("own",), ["/srv/share is left out: name a folder"]),
-        (mount("/srv/share", rw=False), ("own",), []),
-        (mount("/srv/share", "/marked"), ("/srv/share", "own"), []),
-        (TMPFS, ("own",), []),
-    ],
-)
-def test_a_project_has_its_volumes_and_marked_folders(
-    views: Views, point: MountPoint, sources: tuple[str, ...], warnings: list[str]
-) -> None:
-    own = {PROJECT_LABEL: "shop"}
-    put(views, volume("own", labels=own), volume("far", labels=own, driver="rclone"), volume("unnamed", anonymous=True))
-    put(views, container("app", service("web") | {SNAPSHOT_LABEL: "/marked"}, mounts=(point,)))
-    put(views, container("db", service("db"), image_id="local"), image(names={"b@2": "", "a@1": ""}))
-    data, _, sentences = snapshot.project_data("shop", views)
-    assert data == ProjectData(name="shop", sources=sources, images={"web": "a@1", "db": "local"})
-    check_sentences(sentences, warnings)
-    check(lambda: snapshot.project_data("other", views), (Reason.NOT_FOUND, "no container belongs.*compose create"))

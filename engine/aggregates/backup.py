@@ -1,0 +1,205 @@
+"""The backups of one Compose project: how the last one has ended, how often they are due, and an unfinished restore.
+
+The backups themselves are in a repository of restic, which only the client knows. See docs/reference/backups.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.lib.errors import Reason, Rejected
+
+
+class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What an unfinished restore has written, and may therefore write again.
+
+    Attributes:
+        key: Stands for the backup and the places to which it goes.
+        folders: The identity of each folder that was empty when the restore took it, by its path.
+        has_data: The volumes and folders of the backup's snapshot are imported.
+    """
+
+    key: str
+    folders: Mapping[str, str] = {}
+    has_data: bool = False
+
+
+class BackupCommand(Command, frozen=True, kw_only=True):
+    project: str
+
+    @property
+    def key(self) -> str:
+        return self.project
+
+
+class WatchBackups(BackupCommand, frozen=True, kw_only=True):
+    """Expect a backup at this interval. Does nothing for 0, or if that is the interval already."""
+
+    at: int
+    every_ns: int
+
+
+class EndBackup(BackupCommand, frozen=True, kw_only=True):
+    at: int
+    backup_id: str = ""
+    failure: str = ""
+
+
+class BeginRestore(BackupCommand, frozen=True, kw_only=True):
+    """Begin or repeat a restore. Another key takes the place of an unfinished one."""
+
+    restore_key: str
+    folders: Mapping[str, str]
+
+
+class ReportDataImported(BackupCommand, frozen=True, kw_only=True):
+    restore_key: str
+
+
+class EndRestore(BackupCommand, frozen=True, kw_only=True):
+    restore_key: str
+
+
+class ResetBackups(BackupCommand, frozen=True, kw_only=True):
+    pass
+
+
+class BackupsWatched(Event, frozen=True, kw_only=True):
+    """From now on, it is a condition if no backup succeeds for twice this interval."""
+
+    NAME: ClassVar[str] = "backup.watched"
+    at: int
+    every_ns: int
+
+
+class BackupSucceeded(Event, frozen=True, kw_only=True):
+    """All parts of a backup are in the repository. The id is restic's for the last one."""
+
+    NAME: ClassVar[str] = "backup.succeeded"
+    at: int
+    backup_id: str
+
+
+class BackupFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "backup.failed"
+    at: int
+    failure: str
+
+
+class RestoreProgressed(Event, frozen=True, kw_only=True):
+    """A restore has begun, or has written more. Until it ends, the project gets no containers."""
+
+    NAME: ClassVar[str] = "backup.restore_progressed"
+    restore: Restore
+
+
+class RestoreEnded(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "backup.restore_ended"
+
+
+class BackupsReset(Event, frozen=True, kw_only=True):
+    """The engine forgets the last backup, the interval and an unfinished restore."""
+
+    NAME: ClassVar[str] = "backup.reset"
+
+
+BackupEvent = BackupsWatched | BackupSucceeded | BackupFailed | RestoreProgressed | RestoreEnded | BackupsReset
+BackupCommands = WatchBackups | EndBackup | BeginRestore | ReportDataImported | EndRestore | ResetBackups
+
+
+class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One project. Times are in ns, and 0 means never.
+
+    Attributes:
+        backup_id: The id of the last backup that has succeeded.
+        failure: Why the last backup has failed, or "".
+    """
+
+    project: str
+    every_ns: int = 0
+    watched_since: int = 0
+    succeeded_at: int = 0
+    backup_id: str = ""
+    failed_at: int = 0
+    failure: str = ""
+    restore: Restore | None = None
+
+    def is_overdue(self, now_ns: int) -> bool:
+        return self.every_ns > 0 and now_ns - (self.succeeded_at or self.watched_since) > 2 * self.every_ns
+
+
+def initial(key: str) -> BackupState:
+    return BackupState(project=key)
+
+
+def evolve(state: BackupState, event: BackupEvent) -> BackupState:
+    match event:
+        case BackupsWatched():
+            return replace(state, every_ns=event.every_ns, watched_since=event.at)
+        case BackupSucceeded():
+            return replace(state, succeeded_at=event.at, backup_id=event.backup_id, failed_at=0, failure="")
+        case BackupFailed():
+            return replace(state, failed_at=event.at, failure=event.failure)
+        case RestoreProgressed():
+            return replace(state, restore=event.restore)
+        case RestoreEnded():
+            return replace(state, restore=None)
+        case BackupsReset():
+            return initial(state.project)
+        case _:
+            assert_never(event)
+
+
+def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
+    match command:
+        case WatchBackups():
+            is_new = command.every_ns not in (0, state.every_ns)
+            return (BackupsWatched(at=command.at, every_ns=command.every_ns),) if is_new else ()
+        case EndBackup():
+            if command.failure:
+                return (BackupFailed(at=command.at, failure=command.failure),)
+            return (BackupSucceeded(at=command.at, backup_id=command.backup_id),)
+        case BeginRestore():
+            is_repeated = state.restore is not None and state.restore.key == command.restore_key
+            restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)
+            return (RestoreProgressed(restore=replace(restore, folders={**restore.folders, **command.folders})),)
+        case ReportDataImported():
+            return (RestoreProgressed(restore=replace(_restore(state, command.restore_key), has_data=True)),)
+        case EndRestore():
+            _restore(state, command.restore_key)
+            return (RestoreEnded(),)
+        case ResetBackups():
+            if state == initial(state.project):
+                raise Rejected(Reason.NOT_FOUND, f"the engine knows no backup or restore of {state.project}")
+            return (BackupsReset(),)
+        case _:
+            assert_never(command)
+
+
+def _restore(state: BackupState, key: str) -> Restore:
+    if state.restore is None or state.restore.key != key:
+        raise Rejected(Reason.CONFLICT, f"this restore of {state.project} was reset, or another one has begun")
+    return state.restore
+
+
+def unfinished_restore(project: str) -> str:
+    """Return the reason why a project gets no containers and no backup, with the remedy."""
+    remedy = f"run `docker backup restore` again as before, or give it up with `docker backup reset {project}`"
+    return f"the restore of the project {project} has not finished: {remedy}"
+
+
+DECIDER: Decider[BackupState] = Decider(
+    name="backup",
+    initial=initial,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state == initial(state.project),
+    commands=BackupCommands.__args__,
+    events=BackupEvent.__args__,
+    endings=(BackupsReset,),
+)

@@ -1,0 +1,81 @@
+"""`/backups/...`, for `docker backup` (docs/reference/api-extensions.md)."""
+
+from __future__ import annotations
+
+import msgspec
+from quart import Blueprint, Response
+
+from engine.aggregates.backup import BeginRestore, EndRestore, ResetBackups, Restore
+from engine.aggregates.catalog import BACKUP
+from engine.aggregates.values.container.compose import check_project_name
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import request
+from engine.api.http.responses import empty, json_response
+from engine.api.http.streaming import Emit, progress_stream
+from engine.api.params import Query, cause_of
+from engine.eventlog.store import StateStore
+from engine.operations.backup.runs import BackupReport, BackupRequest, BackupRuns
+from engine.planning.snapshot import normalized
+
+
+class _RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """`Paths` are those that a restore is about to write. For the other fields, see `Restore`."""
+
+    key: str = ""
+    folders: dict[str, str] = {}
+    paths: list[str] = []
+
+
+def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
+    routes = Blueprint("backups", __name__)
+
+    @routes.post("/backups/<name>/run")
+    async def run(name: str) -> Response:
+        check_project_name(name)
+        body = await decode_body(request, BackupRequest)
+        cause = cause_of(request)
+
+        async def produce(emit: Emit) -> None:
+            await runs.run(name, body, emit, cause)
+
+        return await progress_stream(produce)
+
+    @routes.post("/backups/<name>/continue")
+    async def resume(name: str) -> Response:
+        runs.resume(name, Query.of(request).text("run"))
+        return empty()
+
+    @routes.post("/backups/<name>/report")
+    async def report(name: str) -> Response:
+        check_project_name(name)
+        await runs.report(name, await decode_body(request, BackupReport), cause_of(request))
+        return empty()
+
+    @routes.post("/backups/<name>/check")
+    async def check(name: str) -> Response:
+        body = await decode_body(request, _RestoreBody)
+        kinds = await runs.kinds(list(map(normalized, body.paths)))
+        restore = store.log.state(BACKUP, name).restore or Restore(key="")
+        unfinished = {"Key": restore.key, "Folders": restore.folders, "HasData": restore.has_data}
+        return json_response({"Kinds": kinds, **unfinished})
+
+    @routes.post("/backups/<name>/restore")
+    async def begin_restore(name: str) -> Response:
+        check_project_name(name)
+        body = await decode_body(request, _RestoreBody)
+        begin = BeginRestore(project=name, restore_key=body.key, folders=body.folders)
+        await store.log.execute(begin, cause=cause_of(request))
+        return empty()
+
+    @routes.post("/backups/<name>/finish")
+    async def end_restore(name: str) -> Response:
+        end = EndRestore(project=name, restore_key=Query.of(request).text("key"))
+        await store.log.execute(end, cause=cause_of(request))
+        return empty()
+
+    @routes.delete("/backups/<name>")
+    async def reset(name: str) -> Response:
+        await store.log.execute(ResetBackups(project=name), cause=cause_of(request))
+        return empty()
+
+    return routes

@@ -1,0 +1,297 @@
+"""The engine's part in `docker backup`: it takes the snapshot, keeps it while the client uploads, and records the end.
+
+A run lasts as long as its request. So a client that is killed leaves no snapshot, and its backup has failed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import permutations
+from typing import Annotated
+
+import msgspec
+import trio
+
+from engine.aggregates.backup import EndBackup, WatchBackups, unfinished_restore
+from engine.aggregates.catalog import UPGRADE
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within
+from engine.drivers.interfaces.snapshots import PathKind, Progress, SnapshotReader
+from engine.eventlog.store import StateStore
+from engine.lib.clock import SECOND_NS
+from engine.lib.concurrency.background import background_nursery
+from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.printable import printable, without_credentials
+from engine.operations.backup.data import Inventory, ProjectSnapshots
+from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
+from engine.planning.snapshot import data_in
+from engine.planning.upgrade.tags import TIME_NS_MAX
+from engine.planning.upgrade.wanted import WantedService
+from engine.reactors.volume.freezing import DuringPause, wait_for_snapshots
+
+HEARTBEAT_S = 1.0
+"""Only a write shows that the client has gone."""
+PAUSE_S_MAX = 60.0
+"""How long containers stay paused while the client copies single files."""
+KEEP_NS = 7 * 86_400 * SECOND_NS
+"""How long the snapshot stays if the engine dies during a run, and no further run removes it."""
+REMOVAL_S = 30.0
+FAILURE_LENGTH_MAX = 1500
+_PREFIX = "backup-"
+
+Emit = Callable[[object], Awaitable[None]]
+
+
+class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What `docker backup` is to save.
+
+    Attributes:
+        files: The absolute paths of the Compose files.
+        excluded: Paths on the host or in containers. Left-out data at one of them is not saved, and may be missing.
+        every: The interval at which backups are due, in ns; 0 to leave it as it is.
+    """
+
+    services: dict[str, WantedService] = {}
+    files: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
+    every: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
+
+
+class BackupReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The end of a backup: its id or its failure. `run` is "" if it has failed before the engine began a run."""
+
+    run: str = ""
+    backup_id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{0,64}$")] = ""
+    failure: str = ""
+    every: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
+
+
+class Sources(msgspec.Struct, kw_only=True, rename="pascal"):
+    """The volumes and paths that a project mounts, by what a backup does with them.
+
+    Attributes:
+        containers: The ids of its containers.
+        data: The volumes and folders in the snapshot.
+        left_out: The volumes and folders that a label leaves out of it. The client copies them while they are in use.
+        excluded: The left-out data that it does not copy, each with its paths in containers.
+        files: Single files, and whether the project can write each.
+        read_only: Volumes and folders that it cannot write.
+        system: System paths.
+        unused: The project's volumes that no service mounts.
+    """
+
+    containers: list[str]
+    data: list[str]
+    unused: list[str]
+    left_out: list[str] = []
+    excluded: dict[str, list[str]] = {}
+    files: dict[str, bool] = {}
+    read_only: list[str] = []
+    system: list[str] = []
+
+
+@dataclasses.dataclass
+class _Run:
+    """A backup in progress.
+
+    Attributes:
+        report: How it ends.
+        scope: Cancelled when the client has given that report.
+        copied: Set when the client has copied the single files.
+        ended: Set when the snapshot is removed and the end is recorded.
+    """
+
+    run_id: str
+    report: BackupReport = BackupReport(failure="`docker backup` was interrupted")  # noqa: RUF009 - it is frozen
+    scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
+    copied: trio.Event = dataclasses.field(default_factory=trio.Event)
+    ended: trio.Event = dataclasses.field(default_factory=trio.Event)
+
+
+class BackupRuns:
+    """Runs one backup at a time for each project. Methods raise Rejected and DriverError."""
+
+    def __init__(
+        self, store: StateStore, projects: ProjectSnapshots, snapshots: SnapshotOperations, files: SnapshotReader
+    ) -> None:
+        self._store = store
+        self.projects = projects
+        self._snapshots = snapshots
+        self._files = files
+        self._runs: dict[str, _Run] = {}
+
+    async def run(self, project: str, request: BackupRequest, emit: Emit, cause: Cause) -> None:
+        """Take the snapshot, and keep it until `report`. The messages are in docs/reference/api-extensions.md."""
+        if project in self._runs:
+            raise Rejected(Reason.CONFLICT, f"another backup of {project} is in progress")
+        run = self._runs[project] = _Run(self._store.entropy.hex_id())
+        try:
+            with run.scope:
+                await emit({"Run": run.run_id})
+                await self._watch(project, request.every, cause)
+                async with background_nursery() as nursery:
+                    nursery.start_soon(_beat, emit)
+                    await emit({"Snapshot": await self._take(project, request, run, emit, cause)})
+                    await trio.sleep_forever()
+        except (Rejected, DriverError) as error:
+            run.report = BackupReport(failure=error.message)
+            raise
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._end(project, run, cause)
+
+    def resume(self, project: str, run_id: str) -> None:
+        """End the pause of a run, because the client has copied the single files."""
+        if (run := self._runs.get(project)) is not None and run.run_id == run_id:
+            run.copied.set()
+
+    async def report(self, project: str, report: BackupReport, cause: Cause) -> None:
+        """Remove the snapshot of a run, and record its end. The failure of a run that has ended is known already."""
+        if not (report.failure or report.backup_id):
+            raise Rejected(Reason.INVALID, "a report needs `BackupId` or `Failure`")
+        await self._watch(project, report.every, cause)
+        if (run := self._runs.get(project)) is not None and run.run_id == report.run:
+            run.report = report
+            run.scope.cancel()
+            await run.ended.wait()
+        elif not (
+            report.run and report.failure and (state := self._store.views.backups.get(project)) and state.failure
+        ):
+            await self._record(project, report, cause)
+
+    async def kinds(self, paths: Sequence[str]) -> dict[str, str]:
+        """Return what each path of the host is: `folder`, `file`, `system` or `missing`.
+
+        An interrupted restore may have committed its import. That must end before anything else is written there.
+        """
+        await wait_for_snapshots(self._store, list(map(Folder, paths)))
+        return {path: (await self._files.kind_of(path)).name.lower() for path in paths}
+
+    async def _watch(self, project: str, every_ns: int, cause: Cause) -> None:
+        watch = WatchBackups(project=project, at=self._store.clock.now_ns(), every_ns=every_ns)
+        await self._store.log.execute(watch, cause=cause)
+
+    async def _end(self, project: str, run: _Run, cause: Cause) -> None:
+        try:
+            with trio.move_on_after(REMOVAL_S), suppress(Rejected, DriverError):  # They expire in any case.
+                await self._remove_snapshots(project, cause)
+            with suppress(DriverError):  # It is recorded as soon as the log can be written.
+                await self._record(project, run.report, cause)
+        finally:
+            del self._runs[project]
+            run.ended.set()
+
+    async def _record(self, project: str, report: BackupReport, cause: Cause) -> None:
+        failure = printable(without_credentials(report.failure[:FAILURE_LENGTH_MAX])).rstrip(".")
+        end = EndBackup(project=project, at=self._store.clock.now_ns(), backup_id=report.backup_id, failure=failure)
+        await self._store.record_outcome(end, cause=cause)
+
+    async def _remove_snapshots(self, project: str, cause: Cause) -> None:
+        ready = self._store.views.snapshots.all_ready()
+        of_backups = (each for each in ready if each.name.startswith(_PREFIX) and each.spec.keep_for_ns == KEEP_NS)
+        if own := [each for each in of_backups if each.spec.project and each.spec.project.name == project]:
+            await self._snapshots.remove(own, cause)
+
+    async def _take(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> str:
+        """Return the name of a snapshot during which no upgrade was open; "" if the project has no data."""
+        store = self._store
+        if project in store.views.backups.unfinished_restores():
+            raise Rejected(Reason.CONFLICT, unfinished_restore(project))
+        while True:
+            await self._remove_snapshots(project, cause)
+            if store.log.state(UPGRADE, project).is_locked:
+                await emit({"Status": f"Waiting for the upgrade or rollback of {project}."})
+                await store.pump.until(UPGRADE, project, lambda state: not state.is_locked)
+            before = store.log.state(UPGRADE, project)
+            try:
+                name = await self._take_once(project, request, run, emit, cause)
+            except (Rejected, DriverError):
+                if store.log.state(UPGRADE, project) == before:
+                    raise
+            else:
+                if not before.is_locked and store.log.state(UPGRADE, project) == before:
+                    return name
+
+    async def _take_once(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> str:
+        inventory = await self.projects.inventory(project, request.services, request.files)
+        _check_coverage(inventory)
+        sources = await self._sources(inventory, request.excluded)
+        await emit({"Sources": sources})
+        if not sources.data:
+            return ""
+        written = [Folder(path) for path, is_writable in sources.files.items() if is_writable]
+        during_pause = DuringPause(written, partial(_let_client_copy, run, emit)) if written else None
+        name = self._snapshots.new_name(_PREFIX, sources.data)
+        await emit({"Status": f"Taking a snapshot of {project}."})
+        await self.projects.take(inventory, name, SnapshotTerms(KEEP_NS, during_pause=during_pause), Progress(), cause)
+        return name
+
+    async def _sources(self, inventory: Inventory, excluded: Sequence[str]) -> Sources:
+        mounts = inventory.mounts
+        sources = Sources(
+            containers=[state.container_id for state in inventory.containers],
+            data=[source.name for source in inventory.coverage.sources],
+            unused=self.projects.unused_volumes(inventory),
+        )
+        # A path in a label must not also stand for the host's folder of that name, such as /media.
+        labelled = {mount.path for mount in mounts.all if mount.data in mounts.excluded}
+        on_host = [Folder(path) for path in excluded if path not in labelled]
+        copied: list[Data] = []
+        for data in sorted({mount.data for mount in mounts.all}, key=lambda data: data.name):
+            paths = [mount.path for mount in mounts.of(data)]
+            is_left_out = data in mounts.excluded and mounts.can_write(data)
+            if is_left_out and (set(paths).intersection(excluded) or any(is_within(data, each) for each in on_host)):
+                sources.excluded[data.name] = paths
+                continue
+            kind = await self._kind_of(data)
+            if kind is PathKind.SYSTEM:
+                sources.system.append(data.name)
+            elif kind is PathKind.FILE:
+                sources.files[data.name] = mounts.can_write(data)
+            elif is_left_out:
+                copied.append(data)
+                sources.left_out += [data.name] if kind is PathKind.FOLDER else []
+            elif not mounts.can_write(data):
+                sources.read_only.append(data.name)
+        await self.projects.check_folders(inventory.containers, copied)
+        return sources
+
+    async def _kind_of(self, data: Data) -> PathKind:
+        if isinstance(data, Volume):
+            return PathKind.FOLDER if self._store.views.volumes.get(data.name) else PathKind.MISSING
+        return await self._files.kind_of(data.name)
+
+
+def _check_coverage(inventory: Inventory) -> None:
+    """Raise Rejected if some data would be in neither the snapshot nor the copied files."""
+    coverage = inventory.coverage
+    problems = [f"{refusal.text}. {refusal.advice}" for refusal in coverage.refusals]
+    for data, problem in coverage.unsaved.items():
+        if data not in inventory.mounts.excluded:
+            problems.append(f"{problem}. Its service is not in the Compose file: name its profile, or remove it.")
+    for inner, outer in permutations(map(data_in, coverage.sources), 2):
+        if is_within(inner, outer):
+            problem = f"the folder {inner.name} lies in a left-out part of {outer.name}, so it could not be restored"
+            problems.append(f"{problem}. Leave it out too.")
+    if problems:
+        raise Rejected(Reason.CONFLICT, " Also, ".join(problems))
+
+
+async def _let_client_copy(run: _Run, emit: Emit) -> None:
+    run.copied = trio.Event()
+    with trio.move_on_after(PAUSE_S_MAX):
+        await emit({"Paused": True})
+        await run.copied.wait()
+        return
+    raise Rejected(
+        Reason.CONFLICT, f"the single files were not copied in {PAUSE_S_MAX:.0f} s: bind their folder instead"
+    )
+
+
+async def _beat(emit: Emit) -> None:
+    while True:
+        await emit({})
+        await trio.sleep(HEARTBEAT_S)
