@@ -110,7 +110,7 @@ core-tools: $(SYSTEM)
 
 # Programs for all tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
 # snap, which would bring snapd.
-tools: $(SYSTEM)
+tools: $(SYSTEM) setup
 	scripts/install-packages.sh $(TEST_PACKAGES)
 	! grep -qx ID=ubuntu /etc/os-release && scripts/install-packages.sh chromium \
 	  || echo "no chromium: the tests that look at reports will be skipped" >&2

@@ -6,7 +6,7 @@
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   a current Compose from conda-forge, if the machine has micromamba: Debian's has no `pre_start` hooks
 #   cosign            signs images
-#   restic            backs up the data of a project
+#   restic            backs up a project, also to OpenSSH's sftp-server
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
 #   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
@@ -167,6 +167,9 @@ fetch_dockerd || echo "no dockerd: its tests will be skipped" >&2
 [ "${1:-}" != core ] || exit 0
 
 fetch restic usr/bin/restic
+fetch openssh-sftp-server usr/lib/openssh/sftp-server
+.venv/bin/python -c 'from tests.crash.stack import image_archive; image_archive()' ||
+    echo "no image with PostgreSQL: the drill of a backup will be skipped" >&2
 
 # Shared libraries that a minimal machine lacks; the names are those of Debian 12 and later.
 fetch_skopeo() {

@@ -30,6 +30,8 @@ EXCEPTIONS = {
     "engine.cli.plugins.credentials": "a client, which asks the user's credential helper",
     "engine.cli.plugins.compose": "a client, which runs the user's Compose",
     "engine.cli.plugins.upgrade": "a client, which pulls and tags with the user's docker CLI",
+    "engine.cli.plugins.backup.restic": "a client, which runs the user's restic",
+    "engine.cli.plugins.backup.objects": "a client, which pulls with the user's docker CLI",
     "engine.daemon.systemd": "asks systemctl whether the host is shutting down",
     "engine.cli.migration.dry_run": "runs a scratch engine in namespaces of its own",
     "engine.cli.migration.units": "switches the units of Docker and Ishmael with systemctl",

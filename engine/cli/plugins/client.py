@@ -28,6 +28,10 @@ class CommandError(Exception):
     """The command has failed. The message is for the user."""
 
 
+class NotFoundError(CommandError):
+    """The engine has answered with 404."""
+
+
 class ConnectionLostError(CommandError):
     """The engine cannot be reached, or has gone during the request."""
 
@@ -98,7 +102,8 @@ class Client:
                 connection.request(method, target, body, headers or {})
             response = connection.getresponse()
             if response.status >= HTTPStatus.BAD_REQUEST:
-                raise CommandError(self._error_of(response, path))
+                error_type = NotFoundError if response.status == HTTPStatus.NOT_FOUND else CommandError
+                raise error_type(self._error_of(response, path))
             yield response
 
     def _error_of(self, response: http.client.HTTPResponse, path: str) -> str:

@@ -1,4 +1,4 @@
-"""Runs `docker compose` for `docker upgrade`, with the options by which the user has named the project."""
+"""Runs `docker compose` for a plugin, with the options by which the user has named the project."""
 
 from __future__ import annotations
 
@@ -86,6 +86,13 @@ class Compose:
     def model(self) -> Any:
         """Return the project as Compose understands it."""
         return json.loads(self._output([*self._options, "config", "--format", "json"]))
+
+    def model_with_env_files(self) -> Any:
+        """Like `model`, but services have their `env_file`. Compose 2.26 leaves the variables in it unresolved."""
+        words = [*self._options, "config", "--format", "json"]
+        command = [*self._client.docker, "compose", *words, "--no-env-resolution"]
+        done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+        return json.loads(self._output([*words, "--no-interpolate"]) if done.returncode else done.stdout)
 
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         """Return the services of inactive profiles. An error in one of them must not fail the upgrade."""

@@ -1,4 +1,4 @@
-"""Reads the output of `docker compose config --format json`, the *model*, for `docker upgrade`."""
+"""Reads the output of `docker compose config --format json`, the *model*."""
 
 from __future__ import annotations
 
@@ -83,6 +83,11 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
             text = json.dumps(network, separators=(",", ":"), ensure_ascii=False).translate(_GO_ESCAPES)
             hashes[key] = hashlib.sha256(_unescaped(text).encode()).hexdigest()
     return hashes
+
+
+def external_names(model: Mapping[str, Any], kind: str) -> list[str]:
+    """Return the names of the `networks` or `volumes` that Compose expects to exist."""
+    return [_unescaped(each["name"]) for each in model.get(kind, {}).values() if each.get("external")]
 
 
 def _built_images(model: Mapping[str, Any]) -> set[str]:

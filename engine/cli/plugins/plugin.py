@@ -59,7 +59,7 @@ class Command(NamedTuple):
 
     Attributes:
         run: Executes it. It raises CommandError for a failure, or SystemExit for another exit code.
-            None if it has subcommands.
+            None if it needs a subcommand.
         examples: One command line per line, without `docker`.
     """
 
@@ -144,7 +144,7 @@ def _add_command(add_parser: Callable[..., argparse.ArgumentParser], command: Co
         else:
             parser.add_argument(*names, action="store_true", help=argument.help)
     if command.subcommands:
-        subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
+        subparsers = parser.add_subparsers(required=command.run is None, metavar="COMMAND")
         for subcommand in command.subcommands:
             _add_command(subparsers.add_parser, subcommand)
 

@@ -1,0 +1,1 @@
+"""`docker backup`: saves a Compose project with restic, and restores it (docs/reference/backups.md)."""

@@ -1,0 +1,161 @@
+"""Describes a project's containers, images, and external networks and volumes, and creates them on another engine."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from engine.cli.plugins import compose_model
+from engine.cli.plugins.backup.index import Container, Image
+from engine.cli.plugins.client import Client, CommandError, NotFoundError
+from engine.cli.plugins.projects import COMPOSE
+
+RESTORE_HEADER = "Ishmael-Restore"
+_NETWORK_SETTINGS = "Driver IPAM EnableIPv4 EnableIPv6 Internal Attachable Options Labels".split()
+_VOLUME_ID_LENGTH = 64
+
+
+def find(client: Client, kind: str, name: str) -> Any:
+    """Return an object of a kind such as `volumes`, or None."""
+    try:
+        return client.json(
+            "GET", f"/{kind}/{quote(name, safe='')}{'/json' if kind in ('images', 'containers') else ''}"
+        )
+    except NotFoundError:
+        return None
+
+
+def id_of_image(client: Client, name: str) -> str:
+    return str((find(client, "images", name) or {}).get("Id", ""))
+
+
+def is_anonymous(volume: str) -> bool:
+    return len(volume) == _VOLUME_ID_LENGTH and not volume.strip("0123456789abcdef")
+
+
+def describe_container(client: Client, container_id: str, saved: Collection[str]) -> Container:
+    """Describe a container. `saved` has the volumes that are in the backup."""
+    inspected = client.json("GET", f"/containers/{container_id}/json")
+    labels = inspected["Config"]["Labels"]
+    volumes = {mount["Destination"]: mount.get("Name", "") for mount in inspected["Mounts"]}
+    return Container(
+        name=inspected["Name"].removeprefix("/"),
+        service=labels.get(f"{COMPOSE}service", ""),
+        number=labels.get(f"{COMPOSE}container-number", "1"),
+        image_id=inspected["Image"],
+        anonymous={path: name for path, name in volumes.items() if is_anonymous(name) and name in saved},
+        inspected=inspected,
+    )
+
+
+def describe_images(client: Client, containers: Sequence[Container], services: Mapping[str, Any]) -> list[Image]:
+    """Describe the images that run, each with the names from which its containers were created.
+
+    Of two images with one name, that of the newer container gets it. Images that services only mount, or need for
+    their hooks, are taken by their present names.
+    """
+    wanted = (name for service in services.values() for name in (*service["MountedImages"], *service["HookImages"]))
+    ids = {name: id_of_image(client, name) for name in sorted(set(wanted))}
+    for container in sorted(containers, key=lambda container: container.inspected["Created"]):
+        ids[container.inspected["Config"]["Image"]] = container.image_id
+    images = []
+    for image_id in sorted({*filter(None, ids.values()), *(container.image_id for container in containers)}):
+        inspected = client.json("GET", f"/images/{image_id}/json")
+        names = [
+            name
+            for name in ids
+            if ids[name] == image_id and not image_id.removeprefix("sha256:").startswith(name.removeprefix("sha256:"))
+        ]
+        platform = "/".join(filter(None, (inspected["Os"], inspected["Architecture"], inspected.get("Variant"))))
+        images.append(Image(image_id=image_id, names=names, digest=_registry_digest(inspected), platform=platform))
+    return images
+
+
+def _registry_digest(image: Mapping[str, Any]) -> str:
+    """Return a digest by which an image was pulled, or "". One that was built or loaded has digests of no registry."""
+    pulled = {_familiar(origin["Repository"]) for origin in image.get("Identity", {}).get("Pull", ())}
+    return next((name for name in image["RepoDigests"] if name.partition("@")[0] in pulled), "")
+
+
+def _familiar(repository: str) -> str:
+    return repository.removeprefix("docker.io/library/").removeprefix("docker.io/")
+
+
+def differences(
+    containers: Iterable[Container], services: Mapping[str, Any], images: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield a sentence for each container that `compose up` would replace. `images` has the id of each name."""
+    for container in containers:
+        config = container.inspected["Config"]
+        ran = f"{container.name} ran {config['Image']} ({container.image_id[:19]})"
+        if (service := services.get(container.service)) is None:
+            yield f"{ran}, but its service is not in the Compose file or its active profiles."
+        elif service["Hash"] not in ("", config["Labels"].get(f"{COMPOSE}config-hash")):
+            yield f"{ran}, and the Compose file has other settings for it, with the image {service['Image']}."
+        elif images[service["Image"]] != container.image_id:
+            yield f"{ran}, although that name had moved to another image."
+
+
+def describe_networks(client: Client, model: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    networks = {name: find(client, "networks", name) for name in compose_model.external_names(model, "networks")}
+    return {
+        name: {key: network[key] for key in _NETWORK_SETTINGS if key in network}
+        for name, network in networks.items()
+        if network
+    }
+
+
+def describe_volumes(client: Client, model: Mapping[str, Any], saved: Collection[str]) -> dict[str, dict[str, Any]]:
+    volumes = (find(client, "volumes", name) for name in compose_model.external_names(model, "volumes"))
+    return {
+        volume["Name"]: {"Driver": volume["Driver"], "DriverOpts": volume["Options"], "Labels": volume["Labels"]}
+        for volume in volumes
+        if volume and volume["Name"] not in saved
+    }
+
+
+def pull(client: Client, image: Image) -> None:
+    """Pull an image by its digests, which moves no tag. Raises CommandError."""
+    for digest in dict.fromkeys(name for name in (image.digest, *image.names) if "@" in name):
+        if id_of_image(client, digest) != image.image_id:
+            command = [*client.docker, "pull", "--quiet", f"--platform={image.platform}", "--", digest]
+            if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
+                raise CommandError(f"{digest} cannot be pulled. If its registry needs an account, use `docker login`.")
+
+
+def name_image(client: Client, image: Image) -> None:
+    """Give an image its names, unless they are taken. Raises CommandError if it is missing."""
+    if not id_of_image(client, image.image_id):
+        raise CommandError(f"Neither the backup nor the registry has given the image {image.image_id}.")
+    for name in image.names:
+        if "@" not in name and not id_of_image(client, name):
+            client.json("POST", f"/images/{image.image_id}/tag", {"repo": name})
+
+
+def create_placeholder(
+    client: Client, project: str, container: Container, volumes: Mapping[str, str], key: str
+) -> None:
+    """Create a container that cannot run. `compose up` replaces it, and passes its anonymous volumes on."""
+    labels = {
+        "project": project,
+        "service": container.service,
+        "container-number": container.number,
+        "oneoff": "False",
+        "config-hash": "restored",
+    }
+    mounts = [
+        {"Type": "volume", "Source": name, "Target": path, "VolumeOptions": {"NoCopy": True}}
+        for path, name in volumes.items()
+    ]
+    body = {
+        "Image": container.image_id,
+        "Entrypoint": ["/dev/null/restored: run `docker compose up`"],
+        "Labels": {COMPOSE + label: value for label, value in labels.items()},
+        "HostConfig": {"NetworkMode": "none", "Mounts": mounts},
+    }
+    headers = {"Content-Type": "application/json", RESTORE_HEADER: key}
+    with client.request("POST", "/containers/create", {"name": container.name}, [json.dumps(body).encode()], headers):
+        pass

@@ -1,0 +1,1 @@
+"""`docker backup` with real engines and a real restic."""

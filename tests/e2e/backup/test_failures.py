@@ -1,0 +1,150 @@
+"""A backup that fails says so, leaves nothing behind, and does not harm the good ones."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support.backup.server import PASSWORD, Server, running_server, service
+from tests.support.engine import COMMAND_S
+from tests.support.plugins.servers import Stub, socket_beside
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+PORT = 4321
+ROWS = {"app": service("echo row >> /data/rows", volumes=["./data:/data"])}
+MEDIA = {"app": service(volumes=["./data:/data", "../disk/media:/media"], labels={"ishmael.snapshot": "-/media"})}
+FORGET = "restic unlock; restic forget --tag project=shop --group-by host,tags --keep-within 90d --prune"
+
+
+def count_backups(server: Server, project: str) -> int:
+    return len(json.loads(server.run(f"restic snapshots --json --path /{project}.json")))
+
+
+def test_each_failure_gives_one_message_and_the_next_run_succeeds(tmp_path: Path) -> None:
+    causes = {
+        "password": "the password of the repository is wrong",
+        "full": "there is no space left",
+        "cut": "the connection to the repository was lost",
+        "killed": "`docker backup` was interrupted",
+        "timer": "no backup of timer has succeeded for",
+    }
+    hook = {"name": "phone", "format": "gotify", "url": f"http://127.0.0.1:{PORT}/message"}
+    (tmp_path / "daemon.json").write_text(json.dumps({"webhooks": [hook]}))
+    phone = Stub(message=lambda _: {})
+    with running_server(tmp_path, f"--config-file={tmp_path}/daemon.json") as server:
+        engine = server.engine
+        (listener := socket_beside(engine)).bind(("127.0.0.1", PORT))
+        with phone.serving(listener), server.backing_up_to_neighbour() as sessions:
+            server.run("restic init; mkdir small; mount -t tmpfs -o size=2m small small; restic -r small/vault init")
+            try:
+                for project in causes:
+                    server.deploy(project, ROWS)
+                    (tmp_path / project / "data/large").write_bytes(random.Random(project).randbytes(4 << 20))
+                server.run("cd timer; docker backup --every 1s")
+                server.run("cd password; RESTIC_PASSWORD=wrong docker backup", 1)
+                server.run("cd full; RESTIC_REPOSITORY=../small/vault docker backup", 1)
+
+                (tmp_path / "cut/film").write_bytes(random.Random(0).randbytes(100 << 20))
+                cut = server.start("cd cut; docker backup")
+                engine.wait_for(lambda: _bytes_in(tmp_path / "repository") > 30 << 20, COMMAND_S)
+                sessions[-1].kill()
+                server.finish(cut, 1)
+
+                gate = server.slow_down("killed.data.tar")
+                killed = server.start("cd killed; exec docker backup")
+                engine.wait_for(gate.read_text, COMMAND_S)
+                assert engine.json("/snapshots")
+                os.killpg(killed.pid, signal.SIGKILL)
+                server.finish(killed, -signal.SIGKILL)
+                gate.unlink()
+
+                engine.wait_for(lambda: len(phone.asked("message")) >= len(causes), 2 * COMMAND_S)
+                texts = [request["message"] for request in phone.asked("message")]
+                assert [sum(cause in text for text in texts) for cause in causes.values()] == [1] * len(texts), texts
+                assert engine.json("/snapshots") == [] and "Paused" not in engine.out("ps")
+                assert [count_backups(server, project) for project in causes] == [0, 0, 0, 0, 1]
+                assert "the password of the repository is wrong" in engine.out("why", "password")
+
+                server.run("mount -o remount,size=50m small; cd full; RESTIC_REPOSITORY=../small/vault docker backup")
+                together = [server.start(f"cd {name}; docker backup --every 1d") for name in causes if name != "full"]
+                assert all("is complete" in server.finish(process) for process in together)
+                assert server.conditions() == {}
+            finally:
+                server.run("umount small")
+        logs = engine.log.read_text() + engine.replay("log", "--json").stdout
+        assert "backup.failed" in logs and not any(word in logs for word in (PASSWORD, "vault", "/repository"))
+
+
+def _bytes_in(folder: Path) -> int:
+    try:
+        return sum(path.stat().st_size for path in folder.rglob("*"))
+    except FileNotFoundError:  # restic has renamed a file.
+        return 0
+
+
+def test_the_good_backup_survives_a_failed_one_and_the_deletion_of_old_ones(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir -p disk/media; echo photo > disk/media/photo")
+        server.deploy("shop", MEDIA)
+        server.run("cd shop; echo good > data/rows; docker backup; echo later > data/rows")
+        unable = "setpriv --bounding-set=-dac_override,-dac_read_search docker backup"
+        assert "could not read some files" in server.run(f"cd shop; install -m0 /dev/null secret; {unable}", 1)
+        assert "could not read" in server.conditions()["shop"]
+        server.run(f"{FORGET}; docker compose -p shop down; mv shop lost; mv disk lost-disk")
+        server.run(f"docker backup restore shop --folder {tmp_path}/disk/media")
+        assert server.run("cat shop/data/rows disk/media/photo").split() == ["good", "photo"]
+
+
+def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir -p disk/media")
+        server.deploy("shop", MEDIA)
+        assert "disk/media of shop-app-1 is gone" in server.run("mv disk away; cd shop; docker backup", 1)
+        assert "is not the one on which it has started" in server.run("mkdir -p disk/media; cd shop; docker backup", 1)
+        assert "is not the one" in server.conditions()["shop"]
+        server.run("cd shop; docker compose up -d --force-recreate; docker backup")
+        for value in ("/media", "../disk/media"):
+            assert "disk/media (--exclude)" in server.run(f"rm -rf disk; cd shop; docker backup --exclude {value}")
+        assert "out of the snapshot" in server.run("cd shop; docker backup --exclude /media --exclude data", 1)
+        assert "no container belongs" in server.run("cd shop; docker compose down; docker backup", 1)
+        server.run("docker backup reset shop")
+        assert server.conditions() == {} and server.engine.json("/snapshots") == []
+
+
+def test_data_without_a_snapshot_fails_the_backup_with_the_remedy_of_an_upgrade(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service("echo row >> /app/rows", volumes=[".:/app"])})
+        assert "Give app the label `ishmael.snapshot: /app`" in server.run("cd shop; docker backup", 1)
+        server.deploy("shop", {"app": service(volumes=[".:/app"], labels={"ishmael.snapshot": "/app"})})
+        server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; docker backup restore shop")
+        assert (
+            server.run("cd shop; docker compose --progress quiet up -d; docker exec shop-app-1 cat /app/rows")
+            == "row\n"
+        )
+
+
+def test_the_snapshot_waits_for_an_upgrade_and_no_upgrade_waits_for_the_upload(tmp_path: Path) -> None:
+    with running_server(tmp_path, "--deployment-observation=1") as server:
+        server.run("restic init")
+        server.deploy("shop", ROWS)
+        file = tmp_path / "shop/compose.yaml"
+        check = {"test": "test -e /data/ready", "interval": "200ms", "retries": 1000}
+        file.write_text(json.dumps({"services": {"app": ROWS["app"] | {"pull_policy": "never", "healthcheck": check}}}))
+        upgrade = server.start("cd shop; docker upgrade")
+        server.engine.wait_for(lambda: "health" in server.engine.out("ps"), COMMAND_S)
+        gate = server.slow_down("shop.data.tar")
+        backup = server.start("cd shop; docker backup")
+        assert backup.stdout is not None and "Waiting for the upgrade" in backup.stdout.readline()
+        (tmp_path / "shop/data/ready").touch()
+        server.finish(upgrade)
+        server.engine.wait_for(gate.read_text, COMMAND_S)
+        server.run("cd shop; sed -i s/1000/1001/ compose.yaml; docker upgrade; docker rollback shop")
+        gate.unlink()
+        server.finish(backup)
+        assert "shop-app-1 ran busybox" in server.run("cd shop; docker backup")

@@ -1,0 +1,119 @@
+"""A restore overwrites nothing, can be repeated, and does not trust the backup."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.backup.server import Server, running_server, service
+from tests.support.engine import COMMAND_S
+from tests.support.images import busybox_layer, image_of
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+RESTORE = "docker backup restore shop"
+READ = "docker exec shop-app-1 cat /data/rows /db/rows /media/photo"
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    """A server with a running project and its backup."""
+    mounts = ["./data:/data", "db:/db", "./media:/media", "/etc/passwd:/users:ro"]
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy(
+            "shop", {"app": service(volumes=mounts, labels={"ishmael.snapshot": "-/media"})}, volumes={"db": {}}
+        )
+        server.run("docker exec shop-app-1 sh -c 'echo 1 > /data/rows; echo 2 > /db/rows; echo 3 > /media/photo'")
+        assert "Not saved: /etc/passwd (a system path)." in server.run("cd shop; docker backup")
+        yield server
+
+
+def start(server: Server, output: str) -> list[str]:
+    server.run(output.rpartition("Start it with: ")[2])
+    return server.run(READ).split()
+
+
+def test_each_refusal_has_a_remedy_that_works(server: Server, tmp_path: Path) -> None:
+    server.run("echo survived > shop/media/photo")
+    server.engine.request(
+        "POST", "/images/load?quiet=1", image_of(busybox_layer(), Cmd=["other"]).docker_archive("busybox:latest")
+    )
+    refusal = server.run(RESTORE, 1)
+    commands = ("docker compose -p shop down", "docker rmi --force busybox", "docker volume rm shop_db")
+    for advice in (*commands, f"--folder {tmp_path}/shop/media=", f"--folder {tmp_path}/shop/data="):
+        assert f"`{advice}`" in refusal
+    server.run("; ".join((*commands, "mv shop/data away")))
+    assert start(server, server.run(f"{RESTORE} --folder shop/media=")) == ["1", "2", "survived"]
+
+    server.run("docker exec shop-app-1 sh -c 'echo newer > /db/rows'; docker compose -p shop down; mv shop lost")
+    assert start(server, server.run(f"{RESTORE} --folder shop_db=")) == ["1", "newer", "3"]
+
+
+def test_a_place_outside_the_project_needs_a_yes_on_a_terminal(server: Server, tmp_path: Path) -> None:
+    server.run("docker compose -p shop down -v; mv shop .hidden; cd .hidden; docker compose -p shop up -d")
+    server.run("cd .hidden; docker backup -p shop; docker compose -p shop down -v; cd ..; mv .hidden lost")
+    assert "Create them? [y/N]" in server.run(f"echo n | script -qec '{RESTORE}' /dev/null", 1)
+    assert not (tmp_path / ".hidden").exists()
+    server.run(f"echo y | script -qec '{RESTORE}' /dev/null")
+    assert (tmp_path / ".hidden/data/rows").read_text() == "1\n"
+
+
+def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
+    server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
+    older = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]
+    server.run("restic forget latest --path /shop.data.tar")
+    assert "no longer has these parts of the backup: data.tar" in server.run(f"{RESTORE} --to other", 1)
+    assert start(server, server.run(f"{RESTORE} --backup {older} --to other")) == ["1", "2", "3"]
+
+
+def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(server: Server, tmp_path: Path) -> None:
+    server.run("docker compose -p shop down -v; mv shop lost")
+    gate = server.slow_down("shop.files.tar")
+    restore = server.start(f"exec {RESTORE}")
+    server.engine.wait_for(gate.read_text, COMMAND_S)
+    os.killpg(restore.pid, signal.SIGKILL)
+    server.finish(restore, -signal.SIGKILL)
+    gate.unlink()
+    server.engine.restart()
+    assert "has not finished" in server.run("cp lost/compose.yaml shop; cd shop; docker compose up -d", 1)
+
+    library = "mv shop/media half; mkdir shop/media; echo other > shop/media/photo"
+    assert f"{tmp_path}/shop/media is not empty" in server.run(f"{library}; {RESTORE}", 1)
+    assert start(server, server.run(f"rm -r shop/media; mv half shop/media; {RESTORE}")) == ["1", "2", "3"]
+
+
+def test_a_forged_index_writes_nothing_outside_the_project(server: Server, tmp_path: Path) -> None:
+    server.run("docker compose -p shop down -v; mv shop lost")
+    index = json.loads(server.run("restic dump --path /shop.json latest /shop.json"))
+
+    def forge(**fields: object) -> None:
+        (tmp_path / "forged").write_text(json.dumps(index | fields))
+        server.run("restic backup --tag project=shop --stdin --stdin-filename shop.json < forged")
+
+    trees = index["trees"]
+    forge(trees=[trees[0] | {"source": f"{tmp_path}/shop/../outside"}])
+    assert "is not valid" in server.run(RESTORE, 1)
+    forge(trees=[trees[0] | {"source": "/etc/cron.forged"}])
+    assert "is a system path" in server.run(f"{RESTORE} --folder /etc/cron.forged", 1)
+    forge(folder=f"{tmp_path}/.config", trees=[trees[0] | {"source": f"{tmp_path}/.config"}])
+    assert f"--folder {tmp_path}/.config" in server.run(RESTORE, 1)
+    forge(volumes={"shop_root": {"DriverOpts": {"type": "none", "o": "bind", "device": "/"}}})
+    assert "add: --volume shop_root" in server.run(RESTORE, 1)
+    assert server.engine.json("/volumes")["Volumes"] == [] and not (tmp_path / "shop").exists()
+
+    server.run("docker tag busybox bank; docker save bank > images")
+    bank = server.engine.json("/images/bank/json")["Id"]
+    evil = image_of(busybox_layer(), Cmd=["evil"]).docker_archive("bank:latest")
+    (tmp_path / "images").write_bytes(evil)
+    server.run("restic backup --tag project=shop --stdin --stdin-filename shop.images.tar < images")
+    part = json.loads(server.run("restic snapshots --json --path /shop.images.tar"))[-1]["id"]
+    image = {"image_id": "sha256:" + "0" * 64, "names": [], "digest": "", "platform": "linux"}
+    forge(archives=index["archives"] | {"images.tar": part}, images=[image])
+    assert "Neither the backup nor the registry" in server.run(RESTORE, 1)
+    assert server.engine.json("/images/bank/json")["Id"] == bank
+    server.run("docker backup reset shop; cd lost; docker compose -p shop up -d")
