@@ -98,6 +98,7 @@ nav:
       - reference/replay.md
       - reference/config.md
       - reference/upgrades.md
+      - reference/backups.md
       - reference/api-extensions.md
       - reference/differences.md
       - reference/supported.md

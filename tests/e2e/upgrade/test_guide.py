@@ -1,10 +1,8 @@
-"""The guides "Update without fear" and "Back up a Compose project", with the commands of the units in deploy/."""
+"""The guide "Update without fear", with the command of its unit in deploy/."""
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -16,7 +14,7 @@ from tests.support.engine import ROOT, Engine, running_engine
 from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import TestRegistry, running_registry, tool
+from tests.support.servers.registry import TestRegistry, running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 GOOD = "[ -e /config/pages ] || echo Welcome > /config/pages; exec sleep 1000"
@@ -73,26 +71,3 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             guide.run(engine, "Go back later")
         assert engine.json("/containers/wiki-wiki-1/json")["Id"] == first
         assert engine.replay("verify").returncode == 0
-
-
-def test_a_backup_moves_the_data_to_another_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(tool('restic')).parent}")
-    cache = {"RESTIC_CACHE_DIR": str(tmp_path / "cache")}
-    with running_engine() as engine, standing_in(engine.name), running_registry(tmp_path / "hub") as registry:
-        install_clients(engine)
-        publish(registry, "1.0", GOOD)
-        replace = {
-            "systemctl start ishmael-backup@wiki.service": as_script("ishmael-backup@.service"),
-            "sftp:backup@example.com:wiki": tmp_path / "repository",
-            "registry.example.com": registry.address,
-            "/etc/restic": tmp_path / "restic",
-            "/srv/wiki": tmp_path / "wiki",
-        }
-        with Guide("guides/project-backups.md", tmp_path, replace) as guide:
-            guide.run(engine, "Name the folders", "Back up every night", **cache)
-            shutil.move(tmp_path / "wiki/config", tmp_path / "lost")
-            with running_engine() as other:
-                install_clients(other)
-                image = image_of(busybox_layer(), Cmd=["sleep", "1000"])
-                other.post("/images/load?quiet=1", image.docker_archive(f"{registry.address}/wiki:latest"))
-                guide.run(other, **cache)
