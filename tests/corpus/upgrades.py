@@ -39,7 +39,7 @@ awk '$4 ~ /^rw/ && $2 !~ /^\\/(proc|sys|dev|$)/ {print $2}' /proc/mounts | while
     [ ! -d "$mount" ] || for file in "$mount/rows" "$mount/new"; do echo damaged >"$file"; done
 done 2>/dev/null
 """
-_ADVICE = re.compile(r"(?i)give (\S+) the label `ishmael\.snapshot: (\S+)`")
+ADVICE = re.compile(r"(?i)give (\S+) the label `ishmael\.snapshot: (\S+)`")
 
 
 class Ending(enum.StrEnum):
@@ -70,7 +70,7 @@ class UpgradeWorker(Worker):
         if self._run("compose", "up", "--detach").returncode:
             return
         try:
-            self._outcome.seen["ending"] = self._upgrade_twice(random.Random(case.name))
+            self._outcome.seen["ending"] = self._exercise(case.name)
         except AssertionError as error:
             self._outcome.seen["ending"], self._outcome.error = Ending.FAILED, str(error)
         self._daemon.request("DELETE", f"/upgrades/{case.name}")
@@ -80,9 +80,10 @@ class UpgradeWorker(Worker):
         (FOLDER / "compose.yaml").write_text(json.dumps(self._model))
         return self._client("docker", command, "--file", str(FOLDER / "compose.yaml"), *words)
 
-    def _upgrade_twice(self, chance: random.Random) -> Ending:
+    def _exercise(self, name: str) -> Ending:
+        chance = random.Random(name)
         before = containers(self._daemon)
-        victim = chance.choice([container for _, container in sorted(before.items()) if _is_of_project(container)])
+        victim = chance.choice([container for _, container in sorted(before.items()) if is_of_project(container)])
         image = victim["Config"]["Image"]
         has_port = victim["State"]["Running"] and any(
             port.endswith("/tcp") for port in victim["HostConfig"]["PortBindings"] or ()
@@ -100,9 +101,7 @@ class UpgradeWorker(Worker):
                     Ending.ADVISED,
                     done.stdout.partition(" was not updated.\n")[2].partition("\n")[0],
                 )
-                for service, label in reversed(
-                    _ADVICE.findall(done.stdout)
-                ):  # The first label saves what can be saved.
+                for service, label in reversed(ADVICE.findall(done.stdout)):  # The first label saves what can be saved.
                     self._model["services"][service].setdefault("labels", {})["ishmael.snapshot"] = label
                 done = self._run("upgrade", "--timeout=4s")
             assert done.returncode == 3, done.stdout + done.stderr[-500:]
@@ -125,7 +124,7 @@ class UpgradeWorker(Worker):
 
     def _fill_writable_mounts(self, by_name: dict[str, Any]) -> set[Path]:
         """Give each writable volume and folder a file that any user can overwrite, and return their paths."""
-        mounts = (mount for container in by_name.values() if _is_of_project(container) for mount in container["Mounts"])
+        mounts = (mount for container in by_name.values() if is_of_project(container) for mount in container["Mounts"])
         sources = {Path(mount["Source"]) for mount in mounts if mount["RW"] and mount["Type"] in ("bind", "volume")}
         folders = {source for source in sources if source.is_dir() and not source.is_relative_to("/dev")}
         for folder in folders:
@@ -134,7 +133,7 @@ class UpgradeWorker(Worker):
         return folders
 
 
-def _is_of_project(container: Any) -> bool:
+def is_of_project(container: Any) -> bool:
     return "com.docker.compose.service" in container["Config"]["Labels"]
 
 
@@ -142,12 +141,12 @@ def _ids_and_states(by_name: dict[str, Any]) -> dict[str, object]:
     return {name: (container["Id"], container["State"]["Status"]) for name, container in by_name.items()}
 
 
-def run_share(cases: Iterator[Case], files: Path, endings: Counter[str], count: int) -> None:
+def run_share(module: str, cases: Iterator[Case], files: Path, endings: Counter[str], count: int) -> None:
     """Give cases to one engine, until `count` of all have started."""
     clients = {name: os.path.realpath(path) for name, path in (find_plugins() | {"docker": tool("docker")}).items()}
     daemon = [sys.executable, "-m", "engine", "--deployment-observation=1", "--deployments-kept=0"]
     setup = msgspec.json.encode(Setup(daemon, str(ROOT), clients, str(files))).decode()
-    command = [sys.executable, "-m", "tests.corpus.upgrades", setup]
+    command = [sys.executable, "-m", module, setup]
     with isolated_host(command, [files, *(Path(client).parent for client in clients.values())]) as worker:
         while endings.total() - endings[Ending.NOT_STARTED] < count and (case := next(cases, None)):
             worker.stdin.write(msgspec.json.encode(case) + b"\n")
@@ -158,8 +157,8 @@ def run_share(cases: Iterator[Case], files: Path, endings: Counter[str], count: 
             print(f"{case.name} {case.path}: {ending}", "" if ending == Ending.PASSED else outcome["error"], flush=True)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.corpus.upgrades", description=__doc__)
+def main(module: str, description: str) -> int:
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
     parser.add_argument("files", type=Path, help="a folder with one subfolder for each repository")
     parser.add_argument("--count", type=int, default=200, help="how many projects must start")
     parser.add_argument("--seed", type=int, default=0)
@@ -174,7 +173,7 @@ def main() -> int:
     endings: Counter[str] = Counter()
     with ThreadPoolExecutor(arguments.jobs) as pool:
         shares = [
-            pool.submit(run_share, cases, arguments.files.resolve(), endings, arguments.count)
+            pool.submit(run_share, module, cases, arguments.files.resolve(), endings, arguments.count)
             for _ in range(arguments.jobs)
         ]
         for share in shares:
@@ -187,4 +186,4 @@ if __name__ == "__main__":
     if sys.argv[-1].startswith("{"):
         serve(UpgradeWorker)
     else:
-        sys.exit(main())
+        sys.exit(main("tests.corpus.upgrades", __doc__))
