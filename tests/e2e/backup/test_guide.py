@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.upgrade.test_guide import GOOD, as_script, install_clients, publish
+from tests.support.commands.wiki_guides import GOOD, as_script, install_clients, publish
 from tests.support.engine import running_engine
 from tests.support.guides import Guide
 from tests.support.network.neighbour_host import standing_in

@@ -8,36 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clients.cli_plugins import install_cli_plugins
-from tests.support.clients.compose import install_plugin
-from tests.support.engine import ROOT, Engine, running_engine
+from tests.support.commands.wiki_guides import BAD, GOOD, as_script, install_clients, publish
+from tests.support.engine import running_engine
 from tests.support.guides import Guide
-from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import TestRegistry, running_registry
+from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
-GOOD = "[ -e /config/pages ] || echo Welcome > /config/pages; exec sleep 1000"
-BAD = "echo damaged > /config/pages; echo cannot migrate; exit 1"
-
-
-def as_script(unit: str) -> str:
-    """Return what systemd would run for the instance `wiki` of a unit, without its optional files."""
-    prefixes = {"WorkingDirectory": "cd ", "EnvironmentFile": "set -a; . ", "ExecStart": ""}
-    text = (ROOT / "deploy" / unit).read_text().replace("%i", "wiki").replace("\\\n", " ").replace("$$", "$")
-    settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
-    required = ((key, value) for key, value in settings if key in prefixes and not value.startswith("-"))
-    return "(" + "; ".join(prefixes[key] + value for key, value in required) + ")"
-
-
-def publish(registry: TestRegistry, version: str, command: str) -> None:
-    image = image_of(busybox_layer(), Cmd=["sh", "-c", command], Labels={"org.opencontainers.image.version": version})
-    registry.push("wiki", "latest", image)
-
-
-def install_clients(engine: Engine) -> None:
-    install_cli_plugins(engine)
-    install_plugin(engine)
 
 
 def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> None:
