@@ -279,6 +279,32 @@ async def test_upstream_queries_from_a_container_use_fresh_source_ports(site: Si
     assert len(ports) > 40
 
 
+@pytest.mark.slow
+async def test_a_thousand_dead_names_do_not_delay_other_queries_from_a_container(site: Site) -> None:
+    """All of them have the same id, which must neither reach the server nor mix up the replies."""
+    world, container = site.world, site.container
+    opened = [await world.inside(container.netns_fd, lambda: socket.socket(type=socket.SOCK_DGRAM)) for _ in range(2)]
+    with trio.socket.from_stdlib_socket(opened[0]) as server, trio.socket.from_stdlib_socket(opened[1]) as client:
+        await server.bind(("127.0.0.54", 53))
+        await world.networking.resolver.serve(
+            container.container_id, container.netns_fd, (), ["127.0.0.54"], inside=True
+        )
+
+        async def forwarded(name: bytes) -> tuple[bytes, tuple[str, int]]:
+            await client.sendto(question(name), (RESOLVER, 53))
+            with trio.fail_after(20 * PATIENCE):
+                return await server.recvfrom(512)
+
+        pending = [await forwarded(b"dead%d" % number) for number in range(1000)]
+        query, source = await forwarded(b"alive")
+        await server.sendto(dnslib.DNSRecord.parse(query).reply().pack(), source)
+        first_reply = await client.recv(512)
+    assert (first_reply[:2], first_reply[12:]) == (question(b"alive")[:2], question(b"alive")[12:]), (
+        "none has timed out"
+    )
+    assert len({packet[:2] for packet, _ in pending}) > 900
+
+
 async def test_the_resolver_has_no_privileges_and_no_files(site: Site, tmp_path: Path) -> None:
     (pid,) = resolvers(tmp_path)
     process = Path(f"/proc/{pid}")
