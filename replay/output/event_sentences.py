@@ -164,6 +164,9 @@ def _own_sentence(event: Event) -> str:
             return f"disconnected from network {event.name or short(event.network_id)}"
         case c.ContainerPortsHeld():
             return describe_hold(event)
+        case c.ContainerDnsUpdated(is_fallback=True):
+            servers = ", ".join(event.nameservers)
+            return f"the host's DNS settings changed, but it can use none of those name servers; it keeps {servers}"
         case c.ContainerDnsUpdated():
             outcome = "its own /etc/resolv.conf was left alone" if event.has_own_file else "it follows them"
             return f"the host's DNS settings changed (name servers {', '.join(event.nameservers)}); {outcome}"

@@ -87,6 +87,34 @@ def test_the_servers_behind_systemd_resolved_are_followed_and_kept_while_there_a
     play(tmp_path, story)
 
 
+def dns_server(network: str) -> dict[str, Any]:
+    return {"NetworkMode": network, "PortBindings": {"53/udp": [{"HostPort": "53"}]}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own_address", ["loopback", "host", "container"])
+def test_a_dns_container_is_not_sent_to_itself_also_by_the_next_engine(tmp_path: Path, own_address: str) -> None:
+    async def story(world: World) -> None:
+        await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
+        await run(world, "dnsmasq", **dns_server("front"))
+        await run(world, "web", NetworkMode="front")
+        container_address = world.state("dnsmasq").endpoints[0].ipv4_address
+        address = {"loopback": "127.0.0.1", "host": world.machine.address, "container": container_address}[own_address]
+        await change(world, f"nameserver {address}\n")
+        assert (upstreams(world, "dnsmasq"), upstreams(world, "web")) == ((OLD,), (address,))
+        world.lives.die()
+        await trio.sleep(30)
+        assert upstreams(world, "dnsmasq") == (OLD,)
+        assert updates(world, "dnsmasq") == [ContainerDnsUpdated(nameservers=(OLD,), is_fallback=True)]
+        await change(world, f"nameserver {address}\nnameserver {NEW}\n")
+        assert upstreams(world, "dnsmasq") == (NEW,)
+        await change(world, f"nameserver {address}\n")
+        await world.ask("POST", "/containers/dnsmasq/restart", status=204)
+        assert upstreams(world, "dnsmasq") == (address,), "as in dockerd"
+
+    play(tmp_path, story)
+
+
 def test_a_change_during_a_start_is_not_missed(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await world.create("web")

@@ -14,6 +14,7 @@ from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.container.dependencies import Dependency, SharedNetwork
+from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -162,6 +163,7 @@ class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
     port_endpoint: str = ""
     slow_phases: Mapping[str, int] = {}
     shared_network: SharedNetwork | None = None
+    name_servers: NameServers | None = None
 
 
 class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
@@ -459,6 +461,7 @@ class ReportDnsUpdated(ContainerCommand, frozen=True, kw_only=True):
     run: int
     nameservers: tuple[str, ...]
     has_own_file: bool = False
+    is_fallback: bool = False
 
 
 class RemoveContainer(ContainerCommand, frozen=True, kw_only=True):

@@ -14,6 +14,7 @@ from engine.aggregates.decider import Event, Retention
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.container.dependencies import Dependency, SharedNetwork
+from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -131,6 +132,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
             the default route.
         slow_phases: The time (ns) that `volume` (volumes and binds) and `network` took, each only if it was slow.
         shared_network: The namespace of another container that it has joined, unless that is the host's.
+        name_servers: What it has got from the host. None if it does not follow the host, and in older logs.
     """
 
     NAME: ClassVar[str] = "container.started"
@@ -142,6 +144,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     port_endpoint: str = msgspec.field(default="", name="carrier")
     slow_phases: Mapping[str, int] = {}
     shared_network: SharedNetwork | None = None
+    name_servers: NameServers | None = None
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
@@ -512,16 +515,18 @@ class ContainerPortsHeld(Event, frozen=True, kw_only=True):
 
 
 class ContainerDnsUpdated(Event, frozen=True, kw_only=True):
-    """The host's DNS settings have changed while the container ran, and the engine has passed them on.
+    """The host's DNS settings have changed while the container ran.
 
     Attributes:
-        nameservers: The host's name servers.
+        nameservers: The name servers that the container has now. Up to version 0.6, all of the host's.
+        is_fallback: It can use none of the host's servers, and keeps its earlier ones.
         has_own_file: The container's /etc/resolv.conf is unchanged, because it may have been edited, or is a mount.
     """
 
     NAME: ClassVar[str] = "container.dns_updated"
     nameservers: tuple[str, ...]
     has_own_file: bool = False
+    is_fallback: bool = False
 
 
 class ContainerRemoveRequested(Event, frozen=True, kw_only=True):

@@ -74,6 +74,7 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     port_endpoint=command.port_endpoint,
                     slow_phases=command.slow_phases,
                     shared_network=command.shared_network,
+                    name_servers=command.name_servers,
                 ),
             )
         case c.ReportStartFailed():
@@ -150,7 +151,9 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
             )
             return (held,) if state.alive and command.run == state.run else ()
         case c.ReportDnsUpdated():
-            updated = e.ContainerDnsUpdated(nameservers=command.nameservers, has_own_file=command.has_own_file)
+            updated = e.ContainerDnsUpdated(
+                nameservers=command.nameservers, has_own_file=command.has_own_file, is_fallback=command.is_fallback
+            )
             return (updated,) if state.alive and command.run == state.run else ()
         case _:
             assert_never(command)

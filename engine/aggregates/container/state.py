@@ -14,6 +14,7 @@ from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.compose import is_one_off, project_of, replica_of, scope_of
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.container.dependencies import SharedNetwork
+from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -150,6 +151,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     shared_network: SharedNetwork | None = None
     network_lost_at: int = 0
     """When the latest run lost its `shared_network`, or 0."""
+    name_servers: NameServers | None = None
+    """What the latest run has got from the host, if that is known."""
     health: Health = Health()
     health_since: int = 0
     """The time of the start, or of the last change of the health status."""
@@ -405,7 +408,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return _disconnected(state, event)
         case e.ContainerPortsMoved():
             return replace(state, port_endpoint=event.port_endpoint, ports=event.ports)
-        case e.ContainerPortsHeld() | e.ContainerDnsUpdated() | e.ContainerCopyRecorded():
+        case e.ContainerDnsUpdated():
+            return replace(state, name_servers=NameServers(addresses=event.nameservers, is_fallback=event.is_fallback))
+        case e.ContainerPortsHeld() | e.ContainerCopyRecorded():
             return state
         case e.ContainerRemoveRequested():
             return replace(state, remove_volumes=event.volumes, restart_due_at=0)
@@ -582,6 +587,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         ports=event.ports,
         port_endpoint=event.port_endpoint,
         shared_network=event.shared_network,
+        name_servers=event.name_servers,
         network_lost_at=0,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING, log=state.health.log) if probed else Health(),

@@ -27,11 +27,12 @@ from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.dependencies import SharedNetwork
+from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.sysctls import NETWORK_SYSCTL, dotted
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
 from engine.drivers.interfaces.network import Join
-from engine.drivers.interfaces.runtime import Launch, Runtime, Stdio
+from engine.drivers.interfaces.runtime import Launch, LogSpec, Runtime, Stdio
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import retry_until_done
 from engine.lib.errors import DriverError, Reason, Rejected, describe_unexpected
@@ -63,6 +64,7 @@ class _Allocation(NamedTuple):
 class _Launched(NamedTuple):
     pid: int
     shared_network: SharedNetwork | None
+    name_servers: NameServers | None
 
 
 class StartHandler:
@@ -115,7 +117,7 @@ class StartHandler:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
             outcome = self._failure_reports(state, describe_unexpected(error), 0)
         else:
-            report = self._start_report(state, launched.pid)
+            report = replace(self._start_report(state, launched.pid), name_servers=launched.name_servers)
             outcome = (replace(report, slow_phases=timer.slow_phases(), shared_network=launched.shared_network),)
         await self._store.report_with_retry(NAME, correlation, *outcome)
 
@@ -218,7 +220,8 @@ class StartHandler:
             can_start_early = bool(joins) and not uses_plugins and not namespace_owners(state.host)
             if not can_start_early:
                 await connect()
-            files = await self._network.etc.write(state, endpoints)
+            name_servers = await self._network.names.name_servers(state, endpoints)
+            files = await self._network.etc.write(state, endpoints, name_servers)
             spec = await self._processes.of_container(state, rootfs, mounts, files, sandboxing)
             launch = Launch(
                 container_id=state.container_id,
@@ -226,12 +229,7 @@ class StartHandler:
                 spec=spec,
                 rootfs=rootfs,
                 stdio=_stdio(state),
-                log=log_spec(
-                    with_log_secrets(state, self._store.vault.decrypt),
-                    env=self._store.env(state),
-                    folder=self._network.etc.folder(state),
-                    hostname=socket.gethostname(),
-                ),
+                log=self._log_spec(state),
                 runtime=runtime,
                 netns_fd=sandboxing.netns_fd,
                 namespace_owners=owner_pids,
@@ -241,11 +239,19 @@ class StartHandler:
             )
             async with self._log_plugins.piped(state, launch.log) as log:
                 pid = await self._runtime.start(replace(launch, log=log), connect if can_start_early else None)
-            return _Launched(pid, shared_network)
+            return _Launched(pid, shared_network, name_servers)
         finally:
             # From here on, only the process holds the namespace.
             if sandboxing.netns_fd >= 0:
                 os.close(sandboxing.netns_fd)
+
+    def _log_spec(self, state: ContainerState) -> LogSpec:
+        return log_spec(
+            with_log_secrets(state, self._store.vault.decrypt),
+            env=self._store.env(state),
+            folder=self._network.etc.folder(state),
+            hostname=socket.gethostname(),
+        )
 
     async def _connect(
         self, state: ContainerState, netns_fd: int, endpoints: tuple[Endpoint, ...], joins: tuple[Join, ...]

@@ -75,6 +75,7 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
             *(_instead_of_output(history) if is_output_missing and history.runs else ()),
             *order_facts(log, history, times),
             *_probe_output(history),
+            *_name_servers(history.state),
             *_facts(log, history, result, times),
         ),
     )
@@ -109,6 +110,14 @@ def _probe_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
     if report is not None and isinstance(report.event, c.ContainerHealthReported):
         for line in report.event.last.output.strip().splitlines()[-OUTPUT_LINES:]:
             yield "health check", printable(line.strip()[:COMMAND_LENGTH_MAX])
+
+
+def _name_servers(state: ContainerState) -> Iterator[tuple[str, str]]:
+    """Yield a warning if the container could use none of the host's name servers."""
+    if state.name_servers is not None and state.name_servers.is_fallback:
+        addresses = ", ".join(state.name_servers.addresses) or "none"
+        warning = "the host has no name server that it can reach and that does not lead back to it"
+        yield "name servers", f"{addresses}. Warning: {warning}. Give it one with `dns:` in Compose, or `--dns`."
 
 
 def _egress(state: ContainerState) -> Iterator[tuple[str, str]]:

@@ -154,3 +154,28 @@ def test_running_containers_follow_the_hosts_name_servers(engine: Engine) -> Non
     why = "the host's DNS settings changed (name servers 192.0.2.9); its own /etc/resolv.conf was left alone"
     engine.wait_for(lambda: why in " ".join(engine.replay("why", "edited").stdout.split()))
     assert "nameserver 192.0.2.99" in seen("edited")
+
+
+@pytest.mark.slow
+def test_why_names_the_servers_of_a_container_that_can_use_none_of_the_hosts(engine: Engine) -> None:
+    hosts_file = engine.covers["/etc/resolv.conf"] = engine.root / "resolv.conf"
+    hosts_file.write_text("nameserver 192.0.2.7\n")
+    engine.restart()
+    engine.cli("run", "-d", "--init", "--name", "lookup", "busybox", "sleep", "1000")
+
+    def seen(name: str) -> str:
+        return engine.out("exec", name, "cat", "/etc/resolv.conf")
+
+    def why(name: str) -> str:
+        return " ".join(engine.replay("why", name).stdout.split())
+
+    hosts_file.write_text("nameserver 127.0.0.1\n")
+    engine.wait_for(lambda: "it keeps 192.0.2.7" in why("lookup"))
+    assert "nameserver 192.0.2.7" in seen("lookup")
+    engine.cli("restart", "lookup")
+    assert "nameserver 8.8.8.8" in seen("lookup")
+    assert "8.8.8.8, 8.8.4.4. Warning:" in why("lookup")
+    assert "`dns:`" in why("lookup")
+    engine.cli("run", "-d", "--name", "advised", "--dns", "192.0.2.9", "busybox", "sleep", "1000")
+    assert "nameserver 192.0.2.9" in seen("advised")
+    assert "Warning" not in why("advised")

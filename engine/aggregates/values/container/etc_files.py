@@ -7,7 +7,7 @@ Source: moby daemon/libnetwork/internal/resolvconf, etchosts, sandbox_dns_unix.g
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 
 import msgspec
@@ -56,6 +56,43 @@ class ResolvConf(msgspec.Struct, frozen=True, kw_only=True):
     invalid: tuple[str, ...] = ()
     overrides: tuple[str, ...] = ()
     ndots_from: str = ""
+
+
+class NameServers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The name servers that a container has got from the host.
+
+    Attributes:
+        is_fallback: It can use none of the host's servers, so these are its earlier ones, or what dockerd would give.
+    """
+
+    addresses: tuple[str, ...] = ()
+    is_fallback: bool = False
+
+
+def choose_name_servers(
+    of_host: Sequence[str], *, own: Collection[str], current: Sequence[str], reaches_loopback: bool, ipv6: bool
+) -> NameServers:
+    """Return the host's name servers that one container can use, or else a fallback.
+
+    Args:
+        of_host: The servers in the host's resolv.conf.
+        own: The addresses at which a query would come back to the container.
+        current: The servers that a running container has; none for one that starts.
+        reaches_loopback: Whether its queries leave from the host's namespace, which reaches every server.
+        ipv6: Whether the container has IPv6.
+    """
+
+    def reachable(servers: Sequence[str]) -> tuple[str, ...]:
+        return tuple(server for server in servers if reaches_loopback or _is_reachable(server, ipv6=ipv6))
+
+    if usable := tuple(server for server in reachable(of_host) if str(ipaddress.ip_address(server)) not in own):
+        return NameServers(addresses=usable)
+    public = () if reaches_loopback else _public_servers(ipv6=ipv6)
+    return NameServers(addresses=reachable(current) or reachable(of_host) or public, is_fallback=True)
+
+
+def _public_servers(*, ipv6: bool) -> tuple[str, ...]:
+    return _FALLBACK_IPV4 + (_FALLBACK_IPV6 if ipv6 else ())
 
 
 @lru_cache(maxsize=4)
@@ -114,11 +151,10 @@ def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> str:
     """
     warnings = []
     if "nameservers" not in conf.overrides:
-        nameservers = tuple(server for server in conf.nameservers if _is_reachable(server, ipv6=ipv6))
-        if not nameservers:
-            nameservers = _FALLBACK_IPV4 + (_FALLBACK_IPV6 if ipv6 else ())
+        servers = choose_name_servers(conf.nameservers, own=(), current=(), reaches_loopback=False, ipv6=ipv6)
+        if servers.addresses == _public_servers(ipv6=ipv6):
             warnings.append("Used default nameservers.")
-        conf = msgspec.structs.replace(conf, nameservers=nameservers)
+        conf = msgspec.structs.replace(conf, nameservers=servers.addresses)
     return _render(conf, "legacy", warnings, ())
 
 

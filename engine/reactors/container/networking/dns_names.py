@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from engine.aggregates.catalog import NETWORK
+from engine.aggregates.catalog import NETWORK, PORTS
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container import capabilities
-from engine.aggregates.values.container.etc_files import NESTED_RESOLVER_ADDRESS, RESOLVER_ADDRESS
+from engine.aggregates.values.container.etc_files import (
+    NESTED_RESOLVER_ADDRESS,
+    RESOLVER_ADDRESS,
+    NameServers,
+    ResolvConf,
+    choose_name_servers,
+)
 from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.egress import egress_policy
 from engine.aggregates.values.network.endpoints import Endpoint
-from engine.drivers.interfaces.network import LinkAliases, NameRecord, Resolver, Sandboxes
+from engine.drivers.interfaces.network import LinkAliases, NameRecord, NetworkReader, Resolver, Sandboxes
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.files import closing_fd
@@ -23,11 +29,22 @@ from engine.planning.transactions import by_precedence
 from engine.reactors.network.joins import DEFAULT_ATTACHMENT, name_records
 from engine.reactors.settings import LiveSettings
 
+_DNS_PORT = 53
+_ALL_ADDRESSES = frozenset({"0.0.0.0", "::"})  # noqa: S104 - nothing is bound here
+
 
 class DnsNames:
     """Updates a network's zone when its endpoints change, and serves containers on user-defined networks."""
 
-    def __init__(self, store: StateStore, settings: LiveSettings, sandboxes: Sandboxes, resolver: Resolver) -> None:
+    def __init__(
+        self,
+        store: StateStore,
+        settings: LiveSettings,
+        sandboxes: Sandboxes,
+        resolver: Resolver,
+        networks: NetworkReader,
+    ) -> None:
+        self._network_reader = networks
         self._store = store
         self._sandboxes = sandboxes
         self._resolver = resolver
@@ -102,9 +119,44 @@ class DnsNames:
         configured = tuple(filter(None, state.host.dns or ())) or self._dns
         return tuple(address for address in configured if address not in (RESOLVER_ADDRESS, self.address(state)))
 
-    def upstreams(self, endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
-        """Return the host's name servers; none for a container that is only on internal networks."""
-        return () if self._are_internal(endpoints) else tuple(self._host.resolv_conf().nameservers)
+    def host_resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> ResolvConf:
+        """Return the host's file from which the container's is derived."""
+        return self._host.resolv_conf(reaches_loopback=self._asks_from_host(state, endpoints))
+
+    async def name_servers(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> NameServers | None:
+        """Return the servers that a container gets from the host. Raises DriverError.
+
+        None for one that has servers of its own, has another container's files, or reaches no server.
+        """
+        mode = state.host.network_mode
+        is_cut_off = mode == "none" or (mode != "host" and self._are_internal(endpoints))
+        if self.configured_upstreams(state) or mode.startswith("container:") or is_cut_off:
+            return None
+        of_host = self.host_resolv_conf(state, endpoints).nameservers
+        own = {address for endpoint in endpoints for address in endpoint.addresses}
+        return choose_name_servers(
+            of_host,
+            own=own | await self._host_addresses_served_by(state),
+            current=state.name_servers.addresses if state.pid and state.name_servers else (),
+            reaches_loopback=self._asks_from_host(state, endpoints),
+            ipv6=any(endpoint.ipv6_address for endpoint in endpoints),
+        )
+
+    def _asks_from_host(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> bool:
+        return state.host.network_mode == "host" or self.is_served(state, endpoints)
+
+    async def _host_addresses_served_by(self, state: ContainerState) -> set[str]:
+        """Return the addresses of the host at which port 53 leads to a container.
+
+        On the host's network nothing is published. There a container that exposes the port is taken to listen on it.
+        """
+        ports = self._store.log.state(PORTS, "host").held.get(state.container_id, ())
+        addresses = {port.host_ip for port in ports if (port.host_port, port.protocol) == (_DNS_PORT, "udp")}
+        is_exposed = state.host.network_mode == "host" and f"{_DNS_PORT}/udp" in (state.config.exposed_ports or {})
+        if is_exposed or addresses & _ALL_ADDRESSES:
+            interfaces = await self._network_reader.interfaces(addressed_only=True)
+            addresses.update(("127.0.0.1", "::1"), *(interface.addresses for interface in interfaces))
+        return addresses
 
     def _are_internal(self, endpoints: Sequence[Endpoint]) -> bool:
         networks = [self._store.views.networks.get(endpoint.network_id) for endpoint in endpoints]
@@ -154,7 +206,8 @@ class DnsNames:
         if egress_policy(state.host) is not None and self._are_internal(endpoints):
             configured = ()  # They would be queried from the host, which is a way out of an internal network.
         names = self.private_names(state, networks)
-        upstreams = configured or self.upstreams(endpoints)
+        from_host = await self.name_servers(state, endpoints)
+        upstreams = configured or (from_host.addresses if from_host else ())
         added = capabilities.normalize(state.host.cap_add or (), "CapAdd")
         may_run_iptables = state.host.privileged or "ALL" in added or "CAP_NET_ADMIN" in added
         await self._resolver.serve(

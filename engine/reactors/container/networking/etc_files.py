@@ -51,7 +51,9 @@ class EtcFiles:
         """Return the container's own folder."""
         return self._folders.path(state.container_id)
 
-    async def write(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> EtcPaths:
+    async def write(
+        self, state: ContainerState, endpoints: Sequence[Endpoint], servers: render.NameServers | None
+    ) -> EtcPaths:
         """Render and write the files for this start. A container that shares another's network shares its files."""
         mode = state.host.network_mode
         folder = self._folders.path(state.container_id)
@@ -63,7 +65,7 @@ class EtcFiles:
         files = {
             "hostname": render.hostname(state.config.hostname),
             "hosts": self._hosts(state, endpoints),
-            "resolv.conf": self._resolv_conf(state, endpoints),
+            "resolv.conf": self._resolv_conf(state, endpoints, servers),
         }
         files[DIGEST_FILE] = digest_line(files["resolv.conf"])
         await self._folders.write(state.container_id, files)
@@ -77,11 +79,12 @@ class EtcFiles:
             Rejected: The container's configuration cannot be rendered.
         """
         container_id = state.container_id
+        servers = await self._names.name_servers(state, endpoints)
         if await self._folders.read(container_id, DIGEST_FILE):
-            async with self.rewriting_resolv_conf(state, endpoints):
+            async with self.rewriting_resolv_conf(state, endpoints, servers):
                 pass
         else:  # An earlier version has started the container.
-            conf = self._resolv_conf(state, endpoints)
+            conf = self._resolv_conf(state, endpoints, servers)
             await self._folders.edit(
                 container_id, "resolv.conf", lambda text: conf if render.is_generated(text) else text
             )
@@ -91,7 +94,7 @@ class EtcFiles:
 
     @asynccontextmanager
     async def rewriting_resolv_conf(
-        self, state: ContainerState, endpoints: Sequence[Endpoint]
+        self, state: ContainerState, endpoints: Sequence[Endpoint], servers: render.NameServers | None
     ) -> AsyncIterator[Rewrite | None]:
         """Bring a running container's resolv.conf up to date unless it was edited, and yield the change, if any.
 
@@ -102,7 +105,7 @@ class EtcFiles:
         """
         folders = self._folders
         container_id = state.container_id
-        wanted = self._resolv_conf(state, endpoints)
+        wanted = self._resolv_conf(state, endpoints, servers)
         digests = await folders.read(container_id, DIGEST_FILE)
         current = await folders.read(container_id, "resolv.conf")
         rewrite = plan_rewrite(current, digests, wanted)
@@ -119,11 +122,6 @@ class EtcFiles:
             await swap("resolv.conf", current, wanted)
         yield rewrite
         await swap(DIGEST_FILE, rewrite.interim_digests, digest_line(wanted))
-
-    def host_resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> render.ResolvConf:
-        """Return the host's file from which the container's is derived."""
-        reaches_loopback = state.host.network_mode == "host" or self._names.is_served(state, endpoints)
-        return self._host_profile.resolv_conf(reaches_loopback=reaches_loopback)
 
     def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
         """On the host's network, the host's file is used, unless the user adds names, which may have to override it."""
@@ -149,11 +147,14 @@ class EtcFiles:
             ipv6=has_ipv6(state.host.sysctls),
         )
 
-    def _resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
+    def _resolv_conf(
+        self, state: ContainerState, endpoints: Sequence[Endpoint], servers: render.NameServers | None
+    ) -> str:
         on_host = state.host.network_mode == "host"
         is_served = self._names.is_served(state, endpoints)
+        conf = self._names.host_resolv_conf(state, endpoints)
         conf = render.override(
-            self.host_resolv_conf(state, endpoints),
+            conf if servers is None else msgspec.structs.replace(conf, nameservers=servers.addresses),
             dns=tuple(filter(None, state.host.dns or ())) or self._config.dns,
             search=tuple(state.host.dns_search or ()) or self._config.dns_search,
             options=tuple(state.host.dns_options or ()) or self._config.dns_opts,

@@ -74,28 +74,27 @@ class NameServerReactor:
         await self._store.pump.until(CONTAINER, container_id, lambda state: not state.starting)
         async with self._network.lock(container_id):
             state = self._store.container(container_id)
-            if state.alive and self._follows_host(state):
+            if state.alive:
                 await self._apply(state)
 
-    def _follows_host(self, state: ContainerState) -> bool:
-        """Return False for a container with name servers of its own, or with another container's files."""
-        has_own_servers = any(state.host.dns or ()) or self._settings.config.dns
-        return not has_own_servers and not state.host.network_mode.startswith("container:")
-
     async def _apply(self, state: ContainerState) -> None:
-        host_conf = self._network.etc.host_resolv_conf(state, state.endpoints)
-        upstreams = self._network.names.upstreams(state.endpoints)
-        # A host that is between two networks has no name servers, and an internal network reaches none.
-        if not host_conf.nameservers or not (upstreams or state.host.network_mode == "host"):
+        names = self._network.names
+        servers = await names.name_servers(state, state.endpoints)
+        # A host that is between two networks has no name servers.
+        if servers is None or not names.host_resolv_conf(state, state.endpoints).nameservers:
             return
-        await self._resolver.set_upstreams(state.container_id, upstreams)
-        async with self._network.etc.rewriting_resolv_conf(state, state.endpoints) as rewrite:
-            if rewrite is not None:
+        earlier = state.name_servers
+        if servers.is_fallback and earlier is None:  # An earlier version has not recorded what there is to keep.
+            return
+        await self._resolver.set_upstreams(state.container_id, servers.addresses)
+        async with self._network.etc.rewriting_resolv_conf(state, state.endpoints, servers) as rewrite:
+            if rewrite is not None or (earlier is not None and earlier.is_fallback != servers.is_fallback):
+                is_edited = rewrite is not None and rewrite.is_edited
                 report = ReportDnsUpdated(
                     container_id=state.container_id,
                     run=state.run,
-                    nameservers=host_conf.nameservers,
-                    has_own_file=rewrite.is_edited
-                    or any(mount.destination == HOST_RESOLV_CONF for mount in state.mounts),
+                    nameservers=servers.addresses,
+                    is_fallback=servers.is_fallback,
+                    has_own_file=is_edited or any(mount.destination == HOST_RESOLV_CONF for mount in state.mounts),
                 )
                 await self._store.report(NAME, f"dns:{state.container_id}:{state.run}", report)

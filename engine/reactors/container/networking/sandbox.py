@@ -79,7 +79,7 @@ class ContainerNetwork:
         self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
         """The virtual addresses with their backends, by overlay network id. The cluster's router sets them."""
         self._locks: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
-        self.names = DnsNames(store, settings, drivers.sandboxes, drivers.resolver)
+        self.names = DnsNames(store, settings, drivers.sandboxes, drivers.resolver, drivers.networks)
         self.egress = Egress(store, settings.host.rules, drivers.egress)
         self.legacy_links = LegacyLinks(
             store, drivers.folders, drivers.sandboxes, with_variables=settings.host.link_variables
