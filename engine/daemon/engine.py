@@ -35,7 +35,7 @@ from engine.config.reload import attributes, reloaded
 from engine.daemon.backends import create_backends
 from engine.daemon.daemon_events import DaemonEventRecorder
 from engine.daemon.listeners import unix_listener
-from engine.daemon.monitoring.conditions import checks
+from engine.daemon.monitoring.conditions import checks, lost_networks
 from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
 from engine.daemon.monitoring.conditions.projects import backups, failed_restores, failing_containers, upgrades
 from engine.daemon.monitoring.conditions.services import ServiceCheck
@@ -292,7 +292,7 @@ class Engine:
             partial(checks.migration, store),
             partial(checks.unkillable, views),
             partial(checks.lost_keys, store),
-            partial(checks.lost_networks, views),
+            partial(lost_networks.lost_shared_networks, views),
             partial(checks.stuck_steps, store),
             partial(upgrades, views),
             partial(backups, store),
@@ -314,6 +314,7 @@ class Engine:
             "forwarding": partial(checks.forwarding, views, drivers.host, ip_forward=config.ip_forward),
             "sockets": lambda: checks.sockets(views, drivers.host, self._socket_files),
             "subnets": lambda: subnet_conflicts(drivers.networks, views.networks),
+            "links": partial(lost_networks.lost_links, views, drivers.sandboxes),
             "shares": partial(checks.shares, views, drivers.host_paths),
             "plugins": partial(
                 checks.plugins,
@@ -323,6 +324,8 @@ class Engine:
                 self._host_profile.rules.log_drivers,
             ),
         }
+        if not config.rootless:  # Its driver does not see the host's interfaces.
+            probes["addresses"] = partial(lost_networks.lost_addresses, views, drivers.networks)
         return ConditionMonitor(store, in_memory, probes)
 
     async def examine(self) -> tuple[Outcome, ...]:

@@ -244,6 +244,14 @@ class Sandboxes(Protocol):
         """
         ...
 
+    async def count_links(self, container_id: ContainerID, pid: int, kind: str) -> int:
+        """Return how many interfaces of a kind, such as `macvlan`, a running container has.
+
+        Raises:
+            DriverError: The process has ended.
+        """
+        ...
+
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
         """Join endpoints and publish their ports, all or none.
 

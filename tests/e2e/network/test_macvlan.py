@@ -228,3 +228,36 @@ def test_a_start_names_the_parent_that_the_host_lacks(engine: Engine) -> None:
     failed = engine.cli("run", "--rm", "--network", "late", "busybox", "true", check=False)
     engine.cli("network", "rm", "late")
     assert "the host has no interface late0" in failed.stderr
+
+
+def warnings(engine: Engine) -> str:
+    conditions = json.loads(engine.request("GET", "/health")[1])["Conditions"]
+    return " ".join(f"{found['Cause']}. {found['Remedy']}" for found in conditions if found["Kind"] == "shared_network")
+
+
+@pytest.mark.slow
+def test_a_warning_names_a_container_whose_parent_interface_was_created_again(engine: Engine) -> None:
+    with neighbour(engine) as outside:
+        on_the_wire(engine)
+        reached(engine, outside)
+        assert warnings(engine) == ""
+    with neighbour(engine) as outside:
+        engine.wait_for(lambda: "container web has lost its link to network wire" in warnings(engine))
+        assert "restart web" in warnings(engine)
+        engine.cli("restart", "-t", "0", "web")
+        reached(engine, outside)
+        engine.wait_for(lambda: warnings(engine) == "")
+
+
+@pytest.mark.slow
+def test_a_warning_names_a_container_whose_published_address_has_left_the_host(engine: Engine) -> None:
+    address = "198.51.100.77"
+    with neighbour(engine) as outside:
+        engine.in_namespace("ip", "address", "add", f"{address}/24", "dev", "cable0")
+        ports = ("-p", f"{address}:80:80", "-p", "127.0.0.2:80:80", "-p", "81:80")
+        engine.cli("run", "-d", "--name", "web", "--hostname", "web", *ports, "busybox", "sh", "-c", SERVE)
+        engine.in_namespace("ip", "address", "delete", f"{address}/24", "dev", "cable0")
+        engine.wait_for(lambda: f"publishes ports on {address}, which the host does not have" in warnings(engine))
+        engine.in_namespace("ip", "address", "add", f"{address}/24", "dev", "cable0")
+        engine.wait_for(lambda: outside.fetch(f"http://{address}/") == "page of web\n")
+        engine.wait_for(lambda: warnings(engine) == "")

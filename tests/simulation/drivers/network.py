@@ -177,6 +177,14 @@ class SimulatedSandboxes:
 
         return await self._faults.perform(self._gate, "free interface", find)
 
+    async def count_links(self, container_id: ContainerID, pid: int, kind: str) -> int:
+        """Links have no kinds here, and no parents with which they could be deleted."""
+        await trio.lowlevel.checkpoint()
+        process = self._machine.processes.get(pid)
+        if process is None or process.namespace is None:
+            raise DriverError("network", "the container is not running", errno=3)
+        return len(process.namespace.interfaces)
+
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
         def connect() -> None:
             machine = self._machine

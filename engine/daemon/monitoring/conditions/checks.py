@@ -91,24 +91,6 @@ def lost_keys(store: StateStore) -> Iterator[Condition]:
         yield Condition(kind="damage", subject="containers", cause=cause, remedy=remedy)
 
 
-def lost_networks(views: Views) -> Iterator[Condition]:
-    """Report the running containers whose shared network has ended with its owner's run."""
-    for state in views.containers:
-        if not (state.network_lost_at and state.alive and state.shared_network) or state.stop is not None:
-            continue
-        owner = views.containers.get(views.containers.network_owner(state))
-        if owner is None:
-            remedy = f"Create {state.name} again with its volumes, as {RECREATE} does. It names a removed container."
-        elif owner.alive:
-            remedy = f"Restart {state.name}."
-        else:
-            remedy = f"Start {owner.name}, and then restart {state.name}."
-        cause = f"container {state.name} has had no network since {state.shared_network.owner_name} stopped"
-        yield Condition(
-            kind="shared_network", subject=state.name, severity=Severity.WARNING, cause=cause, remedy=remedy
-        )
-
-
 def stuck_steps(store: StateStore) -> Iterator[Condition]:
     """Report the steps that have failed for a minute. One condition names all, because they often have one cause."""
     if errors := dict(store.stuck_steps.values()):

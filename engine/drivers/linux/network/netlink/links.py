@@ -329,7 +329,11 @@ def all_links(route: socket.socket) -> Sequence[Link]:
 
 
 def bridges(route: socket.socket) -> Sequence[Link]:
-    return [link for link in _links(route, [_info("bridge")]) if link.kind == "bridge"]
+    return of_kind(route, "bridge")
+
+
+def of_kind(route: socket.socket, kind: str) -> Sequence[Link]:
+    return [link for link in _links(route, [_info(kind)]) if link.kind == kind]
 
 
 def has_ports(route: socket.socket, bridge: int) -> bool:

@@ -166,6 +166,14 @@ class LinuxSandboxes:
             raise _not_running(error) from error
         return next(name for number in range(len(in_use) + 1) if (name := f"{prefix}{number}") not in in_use)
 
+    async def count_links(self, container_id: ContainerID, pid: int, kind: str) -> int:
+        def count() -> int:
+            with transport.open_socket(transport.ROUTE) as route:
+                return len(links.of_kind(route, kind))
+
+        with closing_fd(await self.enter(container_id, pid)) as netns_fd:
+            return await self._kernel.links.call(count, netns_fd=netns_fd)
+
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
         """Join endpoints and publish their ports, all or nothing. Raises DriverError with moby's message."""
         linked = [join for join in joins if self._kernel.connects(join)]
