@@ -190,11 +190,11 @@ def _rename_on_its_disk(folder: Path, set_aside: Path) -> Path:
     """Move a folder below `set_aside`, or from another disk into a hidden folder beside it. Return its new path."""
 
     def move_into(parent: Path) -> Path:
-        parent.mkdir(0o700, exist_ok=True)
+        parent.mkdir(0o700, parents=True, exist_ok=True)
         return folder.rename(parent / folder.name)
 
     try:
-        return move_into(set_aside / folder.parent.name)
+        return move_into(set_aside / folder.parent.relative_to(set_aside.parent))
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
@@ -247,7 +247,10 @@ def _newer_folders(root: Path, containers: Containers, kept: KeptObjects, presen
     `present` is None if the present log is damaged or empty. It then cannot show that a container has stayed removed.
     """
     folders = [
-        path for kind in ("containers", "rootfs") for path in matching(root, f"{kind}/*") if HEX_ID.fullmatch(path.name)
+        path
+        for kind in ("containers", "docker/containers", "rootfs")
+        for path in matching(root, f"{kind}/*")
+        if HEX_ID.fullmatch(path.name)
     ]
     unknown = [path for path in folders if not containers.get(path.name) and not kept.of_container(path.name)]
     removed = [path for path in folders if kept.of_container(path.name)]

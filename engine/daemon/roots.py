@@ -34,6 +34,7 @@ FOLDER_MODES = {
     "cache-mounts": 0o710,
     "containers": 0o710,
     "content": 0o710,
+    "docker": 0o710,
     "kept": 0o710,
     "layers": 0o710,
     "plugins": 0o700,

@@ -31,7 +31,7 @@ from engine.planning.snapshot import has_own_files
 from engine.planning.transactions import volume_names
 
 NAME = "placements"
-CONTAINER_FOLDERS = (DataFolder.CONTAINERS, DataFolder.LAYERS, DataFolder.ROOTFS)
+CONTAINER_FOLDERS = (DataFolder.CONTAINERS, DataFolder.DOCKER, DataFolder.LAYERS, DataFolder.ROOTFS)
 """The folders without which no container may start."""
 
 

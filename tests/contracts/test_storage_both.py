@@ -115,7 +115,7 @@ async def test_an_empty_layer_has_no_changes_and_takes_no_room(place: Place) -> 
 
 async def test_files_of_a_folder_are_written_changed_and_discarded(place: Place) -> None:
     path = await place.folders.write(ONE, {"hosts": "one\n", "hostname": "web\n"})
-    assert path == place.folders.path(ONE) == await place.folders.write(ONE, {"hosts": "two\n"})
+    assert path == place.folders.etc_path(ONE) == await place.folders.write(ONE, {"hosts": "two\n"})
     seen: list[str] = []
 
     def longer(text: str) -> str:
@@ -132,7 +132,8 @@ async def test_files_of_a_folder_are_written_changed_and_discarded(place: Place)
 
 
 async def test_the_oldest_rotated_files_of_a_log_are_deleted(place: Place) -> None:
-    log = f"{await place.folders.write(ONE, {})}/{ONE}-json.log"
+    await place.folders.write(ONE, {})
+    log = f"{place.folders.path(ONE)}/{ONE}-json.log"
     assert await place.folders.output_files({ONE: log}) == {ONE: OutputFiles()}
     if isinstance(place.folders, SimulatedFolders):
         place.folders.machine.rotated[log] = [RotatedFile(size=size, written_at=0) for size in (10, 9, 2)]

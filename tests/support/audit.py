@@ -324,6 +324,7 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     kept_containers, kept_volumes = kept_files(world)
     yield from _strange("read-write layer", _stored(root, "rootfs") - existing - kept_containers)
     yield from _strange("container folder", _stored(root, "containers") - existing - kept_containers)
+    yield from _strange("folder for /etc", _stored(root, "docker/containers") - existing - kept_containers)
     yield from _strange("kept volume", _stored(root, "kept") - kept_volumes)
     yield from (f"kept volume {name} is missing" for name in sorted(kept_volumes - _stored(root, "kept")))
     layers = {chain for state in containers_of(world) for chain in state.layers}

@@ -15,6 +15,7 @@ class DataFolder(enum.StrEnum):
     CACHE_MOUNTS = "cache-mounts"
     CONTAINERS = "containers"
     CONTENT = "content"
+    DOCKER = "docker"
     KEPT = "kept"
     LAYERS = "layers"
     PLUGINS = "plugins"

@@ -493,6 +493,10 @@ class FolderReader(Protocol):
 
     def path(self, container_id: ContainerID) -> str: ...
 
+    def etc_path(self, container_id: ContainerID) -> str:
+        """Return the folder with the generated files of /etc of a container's latest run."""
+        ...
+
     async def list_folders(self) -> tuple[ContainerID, ...]: ...
 
     async def output_files(self, log_paths: Mapping[ContainerID, str]) -> Mapping[ContainerID, OutputFiles]:
@@ -501,10 +505,10 @@ class FolderReader(Protocol):
 
 
 class ContainerFolders(FolderReader, Protocol):
-    """`<data-root>/containers/<id>/`: the generated files and the logs of a container."""
+    """The logs of a container in `<data-root>/containers/<id>/`, and its generated files."""
 
     async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
-        """Write small files (hosts, hostname, resolv.conf), and return the folder's path.
+        """Write small files (hosts, hostname, resolv.conf) for a start, and return their folder. Also creates `path`.
 
         Existing files are overwritten in place, so that a running container sees the change through its bind mounts.
         """

@@ -150,6 +150,9 @@ class SimulatedFolders(Part):
     def path(self, container_id: ContainerID) -> str:
         return f"/containers/{container_id}"
 
+    def etc_path(self, container_id: ContainerID) -> str:
+        return self.path(container_id)
+
     async def discard(self, container_id: ContainerID) -> None:
         await self.perform("discard folder", lambda: self.machine.folders.pop(container_id, None))
 

@@ -134,7 +134,7 @@ class _ContainerSerializer:
             networks=store.views.networks,
             exec_ids=[exec_.exec_id for exec_ in execs if exec_.status is not ExecStatus.EXITED],
             folder=self._drivers.folders.path(state.container_id),
-            etc_folder=self._drivers.folders.path(store.views.containers.network_owner(state)),
+            etc_folder=self._drivers.folders.etc_path(store.views.containers.network_owner(state)),
             storage_driver=self._settings.config.storage_driver,
             graph=self._drivers.rootfs.describe(state.container_id, state.layers),
             daemon=self._settings.config,

@@ -72,7 +72,7 @@ class ContainerTrees:
 
         Other reads stay without mounts, and so need no writable layer.
         """
-        folder = self._folders.path(self._store.views.containers.network_owner(state))
+        folder = self._folders.etc_path(self._store.views.containers.network_owner(state))
         path = os.path.normpath("/" + path.lstrip("/"))
         mounted = {point.destination for point in state.mounts}
         return tuple(

@@ -56,11 +56,10 @@ class EtcFiles:
     ) -> EtcPaths:
         """Render and write the files for this start. A container that shares another's network shares its files."""
         mode = state.host.network_mode
-        folder = self._folders.path(state.container_id)
         if mode.startswith("container:"):
             # The folder also contains the log of the container's own output.
             await self._folders.write(state.container_id, {})
-            shared = self._folders.path(self._containers.network_owner(state))
+            shared = self._folders.etc_path(self._containers.network_owner(state))
             return EtcPaths(hosts=f"{shared}/hosts", hostname=f"{shared}/hostname", resolv_conf=f"{shared}/resolv.conf")
         files = {
             "hostname": render.hostname(state.config.hostname),
@@ -68,7 +67,7 @@ class EtcFiles:
             "resolv.conf": self._resolv_conf(state, endpoints, servers),
         }
         files[DIGEST_FILE] = digest_line(files["resolv.conf"])
-        await self._folders.write(state.container_id, files)
+        folder = await self._folders.write(state.container_id, files)
         return EtcPaths(hosts=f"{folder}/hosts", hostname=f"{folder}/hostname", resolv_conf=f"{folder}/resolv.conf")
 
     async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:

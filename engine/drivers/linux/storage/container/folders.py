@@ -1,6 +1,7 @@
 """The folders of containers: small generated files that are bind-mounted into them, and their logs.
 
-Files are overwritten in place, because a bind mount refers to the original inode.
+The generated files are in `docker/containers/<id>`, because programs find the id of their own container by that text in
+/proc/self/mountinfo. They are overwritten in place, because a bind mount refers to the original inode.
 """
 
 from __future__ import annotations
@@ -35,50 +36,64 @@ class LinuxContainerFolders:
         self._layout = layout
         self._owner = owner
         self._root = f"{layout.data_root}/containers"
+        self._etc_root = f"{layout.data_root}/docker/containers"
 
     def path(self, container_id: ContainerID) -> str:
         return f"{self._root}/{container_id}"
 
-    async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
-        await on_disk(self._write, self.path(container_id), files)
-        return self.path(container_id)
+    def etc_path(self, container_id: ContainerID) -> str:
+        # Versions up to 0.6 wrote the files beside the logs. A container has those until its next start deletes them.
+        folder = self.path(container_id)
+        return folder if os.access(f"{folder}/hosts", os.F_OK) else f"{self._etc_root}/{container_id}"
 
-    def _write(self, folder: str, files: Mapping[str, str]) -> None:
+    async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
+        return await on_disk(self._write, container_id, files)
+
+    def _write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
         self._layout.check_root()
+        folder = f"{self._etc_root}/{container_id}"
+        os.makedirs(self.path(container_id), DIRECTORY_MODE, exist_ok=True)
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
             with closing_fd(_open_truncated(f"{folder}/{name}")) as fd:
                 os.write(fd, content.encode())
                 if self._owner != (0, 0):
                     os.fchown(fd, *self._owner)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(f"{self.path(container_id)}/{name}")  # See `etc_path`.
+        return folder
 
     async def read(self, container_id: ContainerID, name: str) -> str:
         with as_driver_error(f"read {name}"), contextlib.suppress(FileNotFoundError):
             # In order with the writes, which truncate the file first.
-            return await on_disk(_read, f"{self.path(container_id)}/{name}")
+            return await on_disk(_read, f"{self.etc_path(container_id)}/{name}")
         return ""
 
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         with as_driver_error(f"edit {name}"), contextlib.suppress(FileNotFoundError):
-            await on_disk(_edit, f"{self.path(container_id)}/{name}", change)
+            await on_disk(_edit, f"{self.etc_path(container_id)}/{name}", change)
 
     async def growth(self, container_id: ContainerID) -> int:
         total = 0
         for name in ("hosts", "hostname", "resolv.conf"):
             with contextlib.suppress(OSError):
-                total += max(0, os.stat(f"{self.path(container_id)}/{name}").st_blocks * 512 - USUAL_BYTES)
+                total += max(0, os.stat(f"{self.etc_path(container_id)}/{name}").st_blocks * 512 - USUAL_BYTES)
         return total
 
     async def discard(self, container_id: ContainerID) -> None:
         with as_driver_error("discard container folder"):
-            await on_disk(self._layout.discard, self.path(container_id))
+            await on_disk(self._discard, container_id)
+
+    def _discard(self, container_id: ContainerID) -> None:
+        self._layout.discard(f"{self._etc_root}/{container_id}")
+        self._layout.discard(self.path(container_id))
 
     async def list_folders(self) -> tuple[ContainerID, ...]:
-        try:
-            names = await trio.to_thread.run_sync(os.listdir, self._root)
-        except FileNotFoundError:
-            return ()
-        return tuple(ContainerID(name) for name in names if len(name) == 64)
+        names: set[str] = set()
+        for root in (self._root, self._etc_root):
+            with contextlib.suppress(FileNotFoundError):
+                names.update(await trio.to_thread.run_sync(os.listdir, root))
+        return tuple(ContainerID(name) for name in sorted(names) if len(name) == 64)
 
     async def output_files(self, log_paths: Mapping[ContainerID, str]) -> Mapping[ContainerID, OutputFiles]:
         def list_all() -> Mapping[ContainerID, OutputFiles]:
