@@ -123,7 +123,7 @@ class BuilderLoader:
         if all(record.in_use for record in records):
             return []
         allowed_bytes = max(1, sum(record.size for record in records) - needed_bytes)
-        removed = await builder.prune(Prune(all=True, max_used=allowed_bytes), cause)
+        removed = await builder.prune(Prune(all=True, max_used=allowed_bytes, is_space_short=True), cause)
         # A build may have begun to use one meanwhile.
         remaining = {record.id for record in await builder.cached()} if removed else set()
         return [record.size for record in removed if record.id not in remaining]

@@ -85,12 +85,16 @@ def collectable_images(views: Views, claims: Claims, used_until_ns: int) -> list
 
 
 def images_of_build_cache(views: Views) -> list[ImageState]:
-    """Return the untagged images that only builds have added: base images, and images of failed steps."""
+    """Return the images without a name that builds have left: base images, those of failed steps, and replaced ones."""
     return [
         state
         for state in views.images
         if state.status is ImageStatus.READY
-        and (state.origin == FAILED_STEP or (state.bases and views.image_uses.get(state.image_id).is_pulled))
+        and (
+            state.origin == FAILED_STEP
+            or state.replaced_at
+            or (state.bases and views.image_uses.get(state.image_id).is_pulled)
+        )
         and not views.images.names_leading_to(state.image_id).all
     ]
 

@@ -120,6 +120,11 @@ def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
         how = f" by {added.event.origin}" if added.event.origin else ""
         used = _users_sentence(users, "uses it", "use it")
         text = f"image {title} exists: it was added{how} {times.at(added.time_ns)}. {used}"
+        if state.replaced_at and not current_tags:
+            text += (
+                f" A later build took its last name {times.at(state.replaced_at)}, so it belongs to the build cache."
+            )
+            text += " To keep it, give it a name with `docker tag`."
     else:
         removal = _action_clause(events, image.ImageRemoveRequested, f"removed image {name}", times)
         text = f"{removal}{_reason_for_collection(events)}. {_deleted(events[-1])}"
@@ -151,7 +156,10 @@ def _reason_for_collection(events: Sequence[Recorded]) -> str:
     """Return the clause that says why the engine itself removed an image, or ""."""
     requests = [recorded.event for recorded in events if isinstance(recorded.event, image.ImageRemoveRequested)]
     if not requests[-1].unused_ns:
-        return ""
+        naming = (image.ImageAdded, image.ImageBuilt, image.ImageTagged, image.ImageReplaced)
+        last = next(recorded.event for recorded in reversed(events) if isinstance(recorded.event, naming))
+        is_replaced = isinstance(last, image.ImageReplaced)
+        return "; it was build cache, because a later build had taken its last name" if is_replaced else ""
     return (
         ", because the disk had less free space than keep-free, and nothing had used the image for "
         f"{human_duration(requests[-1].unused_ns).lower()}, which is longer than images-unused-for. It came from a "

@@ -29,6 +29,8 @@ BUILDS_KEPT = 16
 
 Without a limit the list would keep growing, because every fully cached build results in the same image.
 """
+BUILD = "build"
+"""The origin of an image that a build has added."""
 FAILED_STEP = "failed-step"
 """The origin of an image with the files of a build's failed step."""
 
@@ -107,6 +109,12 @@ class UntagImage(ImageCommand, frozen=True, kw_only=True):
 
     reference: str
     implied: bool = False
+
+
+class NoteReplaced(ImageCommand, frozen=True, kw_only=True):
+    """Note that a build takes the image's last name. Appends no event unless a build has added the image."""
+
+    at: int
 
 
 class DropLegacyName(ImageCommand, frozen=True, kw_only=True):
@@ -224,6 +232,13 @@ class ImageUntagged(Event, frozen=True, kw_only=True):
     implied: bool = False
 
 
+class ImageReplaced(Event, frozen=True, kw_only=True):
+    """A build has made the image, and a later one has taken its last name. It now belongs to the build cache."""
+
+    NAME: ClassVar[str] = "image.replaced"
+    at: int
+
+
 class LegacyNameDropped(Event, frozen=True, kw_only=True):
     """A name that version 0.5 or earlier has given to the image has its own stream from now on."""
 
@@ -307,6 +322,7 @@ ImageEvent = (
     | ImageBuilt
     | ImageTagged
     | ImageUntagged
+    | ImageReplaced
     | LegacyNameDropped
     | SourceRecorded
     | RepositoryDigestRecorded
@@ -332,6 +348,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageBuilt): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, ImageReplaced): (ImageStatus.READY, "user"),
     (ImageStatus.READY, LegacyNameDropped): (ImageStatus.READY, "user"),
     (ImageStatus.READY, SourceRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
@@ -352,6 +369,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         layers: The layers, lowest first, with the blobs with which the image came first.
         tagged_at: The time of the newest tag, in ns.
+        replaced_at: When a build took its last name, in ns; 0 if it was named or built again since.
         compressed: The blobs for registries, by the digest of the uncompressed layer that is stored here.
         sources: All repository digests that the image ever had.
         builds: The references and times of its builds, oldest first.
@@ -371,6 +389,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     labels: Mapping[str, str] = {}
     parent: ImageID = ImageID("")
     tagged_at: int = 0
+    replaced_at: int = 0
     compressed: Mapping[Digest, Descriptor] = {}
     sources: frozenset[str] = frozenset()
     builds: tuple[tuple[str, int], ...] = ()
@@ -432,11 +451,13 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
             )
         case ImageBuilt():
             first, *later = (*state.builds, (event.build, event.at))
-            return replace(state, builds=(first, *later[1 - BUILDS_KEPT :]))
+            return replace(state, builds=(first, *later[1 - BUILDS_KEPT :]), replaced_at=0)
         case ImageTagged():
             is_legacy = not event.target
             legacy = state.legacy.with_name(state.image_id, event.reference, event.index) if is_legacy else state.legacy
-            return replace(state, tagged_at=event.at, legacy=legacy)
+            return replace(state, tagged_at=event.at, legacy=legacy, replaced_at=0)
+        case ImageReplaced():
+            return replace(state, replaced_at=event.at)
         case ImageUntagged() | LegacyNameDropped():
             return replace(state, legacy=state.legacy.without_name(event.reference))
         case SourceRecorded():
@@ -476,6 +497,7 @@ ImageCommands = (
     AddImage
     | TagImage
     | UntagImage
+    | NoteReplaced
     | DropLegacyName
     | RecordSource
     | RecordParent
@@ -511,6 +533,9 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             return (ImageTagged(at=command.at, reference=command.reference, target=command.target),)
         case UntagImage():
             return (ImageUntagged(reference=command.reference, implied=command.implied),)
+        case NoteReplaced():
+            is_built = state.status is ImageStatus.READY and state.origin == BUILD
+            return (ImageReplaced(at=command.at),) if is_built else ()
         case DropLegacyName():
             return (LegacyNameDropped(reference=command.reference),) if command.reference in state.legacy.names else ()
         case RecordSource():

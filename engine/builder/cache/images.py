@@ -13,15 +13,18 @@ from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage
 from engine.aggregates.kept import ObjectKind
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
-from engine.planning.builder.cache_policy import ID_LENGTH, Record
+from engine.planning.builder.cache_policy import HOUR_NS, ID_LENGTH, Record
 from engine.planning.claims import Deleter
 from engine.planning.disk import content_sizes, images_of_build_cache
 from engine.planning.image.names import change_names
 from engine.reactors.image.reactor import ImageReactor
 
+REPLACED_KEPT_NS = 24 * HOUR_NS
+"""How long after its last use a replaced image stays, because a script may still know it by its id."""
+
 
 class CachedImages:
-    """Lists and removes base images that only builds have fetched, and the images of failed steps."""
+    """Lists and removes base images that only builds have fetched, images of failed steps, and replaced images."""
 
     def __init__(self, store: StateStore, images: ImageReactor) -> None:
         self._store = store
@@ -42,11 +45,13 @@ class CachedImages:
         records = []
         for state in cached.values():
             sizes = content_sizes(state)
+            used_at = max(views.image_uses.get(state.image_id).used_at, state.replaced_at)
             record = Record(
                 id=_record_id(state),
-                description=f"pulled from {state.bases[-1].reference}" if state.bases else "files of a failed step",
+                description=_description(state),
                 created_at=state.added_at,
-                used_at=views.image_uses.get(state.image_id).used_at,
+                used_at=used_at,
+                kept_until=used_at + REPLACED_KEPT_NS if state.replaced_at else 0,
                 size=sum(size for digest, size in sizes.items() if digest not in counted),
                 in_use=not self._store.claims.allow(Deleter.CACHE, (ObjectKind.IMAGE, state.image_id)),
                 shared=bool(state.bases) and not shared_layers.isdisjoint(state.chain[-1:]),
@@ -73,6 +78,12 @@ class CachedImages:
                     await store.log.execute(*commands, cause=cause, check=check)
         for removal in removals:
             await store.pump.outcome(IMAGE, removal.image_id, lambda state: state.status is not ImageStatus.REMOVING)
+
+
+def _description(state: ImageState) -> str:
+    if state.replaced_at:
+        return "image that a later build has replaced"
+    return f"pulled from {state.bases[-1].reference}" if state.bases else "files of a failed step"
 
 
 def _record_id(state: ImageState) -> str:

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.builder.build import Step, refresh_times
-from engine.aggregates.image.image import AddImage, ImageLayer
+from engine.aggregates.image.image import BUILD, AddImage, ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
 from engine.aggregates.values.image.layers import chain_id
@@ -226,7 +226,7 @@ class ImagePacker:
             else:
                 layers.append(await self._store_layer(build, snapshot, layer, parent))
         now = self._store.clock.now_ns()
-        add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin="build")
+        add = add_image(packed.parsed, packed.config, tuple(layers), at=now, origin=BUILD)
         return replace(add, build=build.reference)
 
     def cached_steps(

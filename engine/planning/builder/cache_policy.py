@@ -38,6 +38,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         kind: `regular` for results of steps and for images, `source.local`, or `exec.cachemount`.
         shared: An image uses it, too.
+        kept_until: Before this time, it is removed only if space is short.
     """
 
     id: str
@@ -50,6 +51,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     in_use: bool = False
     shared: bool = False
     parents: tuple[str, ...] = ()
+    kept_until: int = 0
 
 
 class Prune(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +64,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
         reserved: The size that is always kept.
         max_used: The most that is kept.
         min_free: The disk space that should be free.
+        is_space_short: Less than `keep-free` is free. Less than `min_free` is a shortage too.
         dry_run: Only list the entries.
     """
 
@@ -71,6 +74,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
     reserved: int = 0
     max_used: int = 0
     min_free: int = 0
+    is_space_short: bool = False
     dry_run: bool = False
 
 
@@ -144,12 +148,14 @@ def chosen(records: Sequence[Record], prune: Prune, disk: DiskSpace, now_ns: int
     matches = matcher(prune.filters)
     total = sum(record.size for record in records if prune.all or not record.shared)
     target_bytes = _target_bytes(total, prune, disk)
+    is_space_short = prune.is_space_short or disk.free < prune.min_free
     candidates = [
         record
         for record in records
         if not record.in_use
         and (prune.all or not record.shared)
         and now_ns - record.used_at >= prune.unused_ns
+        and (is_space_short or now_ns >= record.kept_until)
         and matches(record)
     ]
     selected: list[Record] = []

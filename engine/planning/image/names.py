@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
-from engine.aggregates.image.image import DropLegacyName, RecordSource, RemoveImage, TagImage, UntagImage
+from engine.aggregates.image.image import DropLegacyName, NoteReplaced, RecordSource, RemoveImage, TagImage, UntagImage
 from engine.aggregates.image.manifest import ForgetManifest, RecordIndex, RecordManifest
 from engine.aggregates.image.name import RemoveImageName, SetImageName
 from engine.aggregates.system.names import NameKind, ReleaseName
@@ -31,6 +31,7 @@ def change_names(
     *,
     implied: Collection[str] = (),
     deletions: Sequence[RemoveImage] = (),
+    built: Collection[str] = (),
 ) -> Iterator[Command]:
     """Yield the commands that set and remove names, and then delete images with their manifests and indexes.
 
@@ -42,6 +43,7 @@ def change_names(
         at: The time, in ns.
         implied: The removed names that make no message in `/events`.
         deletions: The images to delete.
+        built: The ids of the images that a build has made, if it is that build which sets the names.
     """
     former_targets: dict[Target, None] = {}
     for name, target in targets.items():
@@ -63,6 +65,8 @@ def change_names(
     for image_id, target in last_targets.items():
         if image_id not in deleted | still_named and targets.keys() >= set(images.names_leading_to(image_id).all):
             yield from keep_target(images, image_id, target)
+            if built and image_id not in built:
+                yield NoteReplaced(image_id=image_id, at=at)
     for deletion in deletions:
         documents = images.documents_only_of(deletion.image_id, deleted)
         yield RemoveImageName(name=deletion.image_id)

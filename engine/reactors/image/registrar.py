@@ -8,7 +8,7 @@ import trio
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.image.image import AddImage, ImageState, ImageStatus
+from engine.aggregates.image.image import BUILD, AddImage, ImageState, ImageStatus
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.platform import Platform, rank
@@ -101,7 +101,9 @@ class ImageRegistrar:
         earlier = self._images.default_of(target)
         if earlier is not None and rank(earlier.platform, self.host) < rank(best.platform, self.host):
             target = earlier.current_target
-        yield from change_names(self._images, dict.fromkeys(map(str, names), target), self._store.clock.now_ns())
+        targets = dict.fromkeys(map(str, names), target)
+        built = [image.image_id for image in images if image.origin == BUILD]
+        yield from change_names(self._images, targets, self._store.clock.now_ns(), built=built)
         for image in () if names else images:
             yield from keep_target(self._images, image.image_id, target)
 
