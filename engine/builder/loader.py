@@ -120,7 +120,7 @@ class BuilderLoader:
             return []
         builder = await self.load()
         records = await builder.cached()
-        if all(record.in_use for record in records):
+        if all(record.in_use or not record.size for record in records):
             return []
         allowed_bytes = max(1, sum(record.size for record in records) - needed_bytes)
         removed = await builder.prune(Prune(all=True, max_used=allowed_bytes, is_space_short=True), cause)

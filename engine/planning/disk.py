@@ -11,6 +11,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.config.disk import limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles
 from engine.planning.claims import Claims, Deleter
+from engine.planning.image.sizes import freed_sizes
 from engine.planning.undo.limits import HEADROOM, sizes_of
 from engine.planning.upgrade import targets
 from engine.projections.views import Views
@@ -99,6 +100,11 @@ def images_of_build_cache(views: Views) -> list[ImageState]:
     ]
 
 
+def counted_as_build_cache(views: Views) -> list[ImageState]:
+    """Return the images whose bytes are those of the build cache. One that a container uses counts as an image."""
+    return [state for state in images_of_build_cache(views) if not views.containers.using_image(state.image_id)]
+
+
 def images_to_collect(
     views: Views, collectable: Sequence[ImageState], needed_bytes: int
 ) -> list[tuple[ImageState, int]]:
@@ -106,30 +112,14 @@ def images_to_collect(
 
     Each comes with the bytes that its removal frees once the earlier ones are gone.
     """
-    references = Counter(digest for state in views.images for digest in content_sizes(state))
-    references.update(chain_id for container in views.containers for chain_id in container.layers)
-    for record in views.kept:
-        if record.held_image is not None:
-            references.update((*record.held_image.chain, *record.held_image.blobs))
+    candidates = collectable[:IMAGES_MAX]
     chosen = []
-    for state in collectable[:IMAGES_MAX]:
+    for state, freed_bytes in zip(candidates, freed_sizes(views, candidates), strict=True):
         if needed_bytes <= 0:
             break
-        sizes = content_sizes(state)
-        references.subtract(sizes.keys())
-        freed_bytes = sum(size for digest, size in sizes.items() if not references[digest])
         chosen.append((state, freed_bytes))
         needed_bytes -= freed_bytes
     return chosen
-
-
-def content_sizes(state: ImageState) -> Mapping[str, int]:
-    """Return the bytes of an image's unpacked layers by chain id, and of its blobs by digest."""
-    sizes: Counter[str] = Counter({layer.chain_id: layer.size for layer in state.layers})
-    blobs = (state.config, *(layer.blob for layer in state.layers))
-    # The uncompressed blob of a lowest layer has its chain id as its digest, so their sizes are added.
-    sizes.update({blob.digest: blob.size for blob in blobs if blob is not None})
-    return sizes
 
 
 def protected_sizes(views: Views) -> dict[str, int]:

@@ -14,6 +14,7 @@ from engine.aggregates.volume import VolumeState
 from engine.lib.gocompat.duration import human_duration
 from engine.lib.gocompat.units import human_size
 from engine.planning.container.status import counts_as_running
+from engine.planning.image.sizes import stored_bytes
 from replay.log.state import StateAt
 
 COMMAND_LENGTH_MAX = 20
@@ -54,7 +55,7 @@ def images(engine_state: StateAt, now_ns: int) -> Table:
             continue
         created = f"{human_duration(now_ns - state.created_at)} ago" if state.created_at else "N/A"
         rows += [
-            (repository, tag, short(state.image_id), created, human_size(state.size))
+            (repository, tag, short(state.image_id), created, human_size(stored_bytes(state)))
             for repository, tag in _tags(engine_state.images.names_of(state.image_id).tags)
         ]
     return Table(columns=("REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"), rows=tuple(rows))

@@ -12,9 +12,13 @@ from msgspec.structs import replace
 from engine.aggregates.system.disk import FreeingStep, SpaceFreed
 from engine.config.disk import DiskConfig
 from engine.drivers.interfaces.storage import RotatedFile
-from tests.simulation.checkers import history
+from replay.explain.image_network_volume import why_image
+from replay.log.reader import LogReader
+from replay.output.local_time import LocalTime
+from tests.simulation.checkers import CODEC, history
 from tests.simulation.drivers.storage import FREE_BYTES, IMAGE_BYTES, REGISTRY
 from tests.simulation.explanations import explained, listed_failures
+from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE
 from tests.simulation.space import CONFIG, KEEP_FREE_BYTES, add_rotated_file, leave_free
 from tests.support.images import layer_of
@@ -252,3 +256,57 @@ def test_without_keep_free_nothing_is_deleted(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_disk_space_simulation_passes_for_several_seeds() -> None:
     assert " 0 failed" in simulate("--space", "--count", "3")
+
+
+async def image_ids(world: World) -> set[str]:
+    return {row["Id"] for row in (await world.ask("GET", "/images/json?all=1")).json}
+
+
+async def build(world: World, text: str, name: str = "") -> str:
+    before = await image_ids(world)
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\n".encode(), "f": text.encode()})
+    await world.ask("POST", f"/build?t={name}" if name else "/build", context, status=200)
+    (image_id,) = await image_ids(world) - before
+    return image_id
+
+
+def why_of_image(world: World, image_id: str) -> str:
+    with LogReader(world.lives.disk / "events.db", CODEC) as log:
+        return why_image(log, f"image:{image_id}", LocalTime(world.clock.now_ns())).verdict
+
+
+@pytest.mark.slow
+def test_a_shortage_takes_only_the_unclaimed_images_that_a_build_has_replaced(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        replaced = await build(world, "replaced", "app")
+        used = await build(world, "used", "app")
+        await world.ask("POST", "/containers/create", {"Image": used, "Cmd": ["true"]}, status=201)
+        tagged_again = await build(world, "tagged again", "app")
+        await build(world, "loses its name to a tag", "app")
+        await world.ask("POST", f"/images/{tagged_again}/tag?repo=app", status=201)
+        await world.ask("POST", f"/images/{IMAGE}/tag?repo=app", status=201)
+        await build(world, "has a second name", "app&t=other")
+        await build(world, "current", "app")
+        await build(world, "never named")
+        assert "belongs to the build cache" in why_of_image(world, replaced)
+        before = await image_ids(world)
+        leave_free(world.machine, 1000)
+        await trio.sleep(200)
+        assert before - await image_ids(world) == {replaced}
+        assert "a later build had taken its last name" in why_of_image(world, replaced)
+
+    play(tmp_path, story, CONFIG)
+
+
+@pytest.mark.slow
+def test_without_a_shortage_a_replaced_image_stays_for_a_day(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        replaced = await build(world, "old", "app")
+        await build(world, "new", "app")
+        await world.ask("POST", "/build/prune?all=1", status=200)
+        assert replaced in await image_ids(world)
+        monkeypatch.setattr(SimulatedClock, "set_by_ns", 25 * 3600 * 10**9)
+        await world.ask("POST", "/build/prune", status=200)
+        assert replaced not in await image_ids(world)
+
+    play(tmp_path, story)

@@ -21,6 +21,7 @@ from engine.aggregates.values.image.signature import Signature
 from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
 from engine.config.daemon import DaemonConfig
 from engine.lib.clock import SECOND_NS
+from engine.planning.image.sizes import stored_bytes
 from engine.projections.images import Images, Names
 from engine.version import ApiVersion
 
@@ -65,18 +66,19 @@ def summary(state: ImageState, names: Names, facts: ListFacts, version: ApiVersi
         "RepoDigests": digests,
         "RepoTags": tags,
         "SharedSize": shared_size(state, facts.shared),
-        "Size": state.size,
+        "Size": stored_bytes(state),
     }
     if version < ONE_SIZE_SINCE:
-        document["VirtualSize"] = state.size
+        document["VirtualSize"] = document["Size"]
     return document
 
 
 def shared_size(state: ImageState, shared: Counter[ChainID] | None) -> int:
-    """Return the bytes in layers that other images share; -1 if not requested."""
+    """Return the bytes of the layers that other images share, with their blobs; -1 if not requested."""
     if shared is None:
         return -1
-    return sum(layer.size for layer in state.layers if shared[layer.chain_id] > 1)
+    layers = tuple(layer for layer in state.layers if shared[layer.chain_id] > 1)
+    return stored_bytes(msgspec.structs.replace(state, layers=layers, config=None, compressed={}))
 
 
 def inspect(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 import trio
@@ -15,8 +15,9 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
 from engine.planning.builder.cache_policy import HOUR_NS, ID_LENGTH, Record
 from engine.planning.claims import Deleter
-from engine.planning.disk import content_sizes, images_of_build_cache
+from engine.planning.disk import counted_as_build_cache, images_of_build_cache
 from engine.planning.image.names import change_names
+from engine.planning.image.sizes import freed_sizes
 from engine.reactors.image.reactor import ImageReactor
 
 REPLACED_KEPT_NS = 24 * HOUR_NS
@@ -28,11 +29,12 @@ class CachedImages:
 
     def __init__(self, store: StateStore, images: ImageReactor) -> None:
         self._store = store
+        self.borrowed_layers = images.borrowed_layers
         self._holds = images.holds
         self._names_lock = images.registrar.names_lock
 
     def records(self, shared_snapshots: Collection[str]) -> list[Record]:
-        """Return the records, oldest first. A layer counts for the first that has it, unless a user's image does.
+        """Return the records, oldest first.
 
         Args:
             shared_snapshots: The trees of the steps whose layers are in existing images. Their bases are shared too.
@@ -41,24 +43,34 @@ class CachedImages:
         cached = {state.image_id: state for state in images_of_build_cache(views)}
         others = [state for state in views.images if state.image_id not in cached]
         shared_layers = {layer for state in others for layer in state.chain}.union(shared_snapshots)
-        counted = {digest for state in others for digest in content_sizes(state)}
+        sizes = self.freed_by({_record_id(state) for state in cached.values()})
         records = []
         for state in cached.values():
-            sizes = content_sizes(state)
-            used_at = max(views.image_uses.get(state.image_id).used_at, state.replaced_at)
+            used_at = self._used_at(state)
             record = Record(
                 id=_record_id(state),
                 description=_description(state),
                 created_at=state.added_at,
                 used_at=used_at,
                 kept_until=used_at + REPLACED_KEPT_NS if state.replaced_at else 0,
-                size=sum(size for digest, size in sizes.items() if digest not in counted),
+                size=sizes.get(_record_id(state), 0),
                 in_use=not self._store.claims.allow(Deleter.CACHE, (ObjectKind.IMAGE, state.image_id)),
                 shared=bool(state.bases) and not shared_layers.isdisjoint(state.chain[-1:]),
             )
             records.append(record)
-            counted.update(sizes)
         return records
+
+    def freed_by(self, record_ids: Collection[str], borrowed_layers: Iterable[str] = ()) -> dict[str, int]:
+        """Return the bytes that the removal of these records frees, by id. The files of `borrowed_layers` stay.
+
+        What several of them share counts for the one that was used last, because that is removed last.
+        """
+        views = self._store.views
+        states = sorted((s for s in counted_as_build_cache(views) if _record_id(s) in record_ids), key=self._used_at)
+        return dict(zip(map(_record_id, states), freed_sizes(views, states, borrowed_layers), strict=True))
+
+    def _used_at(self, state: ImageState) -> int:
+        return max(self._store.views.image_uses.get(state.image_id).used_at, state.replaced_at)
 
     async def remove(self, record_ids: Collection[str], cause: Cause) -> None:
         """Remove the images of these records, except those that have got a name or a user since they were listed."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.builder.cache import DiscardResults
 from engine.aggregates.decider import Cause
@@ -61,7 +62,11 @@ class BuildCache:
         self._pruning = trio.Lock()
 
     async def records(self) -> tuple[Record, ...]:
-        """Return all records: steps, images, contexts and cache mounts, each oldest first."""
+        """Return all records: steps, images, contexts and cache mounts, each oldest first.
+
+        The files that a step has lent to a layer count for that layer, because they stay as long as it does.
+        """
+        lent = set((await self._images.borrowed_layers()).values())
         steps = self._store.views.steps
         in_use = frozenset(self._in_use())
         entries = [entry for entry in steps.all() if entry.step.parts]
@@ -69,7 +74,8 @@ class BuildCache:
         await self._measure({snapshot for entry in entries for snapshot in entry.step.parts} | contexts)
         in_images = steps.snapshots_in_images()
         records = [
-            self._step_record(entry, in_use, shared=not in_images.isdisjoint(entry.step.parts)) for entry in entries
+            self._step_record(entry, in_use, lent, shared=not in_images.isdisjoint(entry.step.parts))
+            for entry in entries
         ]
         shared = (entry.step for entry, record in zip(entries, records, strict=True) if record.shared)
         records += self._images.records({snapshot for step in shared for tree in step.outputs for snapshot in tree})
@@ -89,7 +95,7 @@ class BuildCache:
         ]  # fmt: skip
         return tuple(records)
 
-    def _step_record(self, entry: KeptStep, in_use: frozenset[str], *, shared: bool) -> Record:
+    def _step_record(self, entry: KeptStep, in_use: frozenset[str], lent: set[str], *, shared: bool) -> Record:
         step = entry.step
         below = [snapshot for tree in step.outputs for snapshot in tree if snapshot not in step.parts]
         return Record(
@@ -98,7 +104,7 @@ class BuildCache:
             created_at=entry.created_at,
             used_at=entry.used_at,
             uses=entry.uses,
-            size=sum(self._sizes.get(snapshot, 0) for snapshot in step.parts),
+            size=sum(self._sizes.get(snapshot, 0) for snapshot in step.parts if snapshot not in lent),
             in_use=not in_use.isdisjoint(step.parts),
             shared=shared,
             parents=tuple(snapshot[:ID_LENGTH] for snapshot in below[-1:] if not is_layer(snapshot)),
@@ -109,13 +115,27 @@ class BuildCache:
         self._sizes |= await self._trees.usages(sorted(snapshots - self._sizes.keys()))
 
     async def prune(self, selection: Prune, cause: Cause) -> tuple[Record, ...]:
-        """Remove the selected records, and return them. Raises Rejected(INVALID) for an unknown filter."""
+        """Remove the selected records, and return them with the bytes that each has freed.
+
+        Raises:
+            Rejected: INVALID for an unknown filter.
+        """
         async with self._pruning:
             records = await self.records()
             removed = chosen(records, selection, await self._trees.disk(), self._store.clock.now_ns())
+            removed = await self._with_freed_sizes(removed)
             if not selection.dry_run:
                 await self._discard(removed, "the build cache was pruned", cause)
             return removed
+
+    async def _with_freed_sizes(self, removed: tuple[Record, ...]) -> tuple[Record, ...]:
+        """Leave out of the size of each image what the images and steps that stay have too."""
+        ids = {record.id for record in removed}
+        steps = (entry.step for entry in self._store.views.steps.all() if entry.step.parts)
+        staying = {snapshot for step in steps if step.parts[0][:ID_LENGTH] not in ids for snapshot in step.parts}
+        lenders = await self._images.borrowed_layers()
+        sizes = self._images.freed_by(ids, (layer for layer, snapshot in lenders.items() if snapshot in staying))
+        return tuple(replace(record, size=sizes.get(record.id, record.size)) for record in removed)
 
     async def clean_up(self) -> None:
         """Keep the cache within its policy."""

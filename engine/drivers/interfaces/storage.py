@@ -181,6 +181,10 @@ class LayerReader(Protocol):
 
     async def inventory(self) -> StorageInventory: ...
 
+    async def borrowed(self) -> Mapping[ChainID, str]:
+        """Return the layers whose files are those of a build's snapshot, with its id. They stay until both are gone."""
+        ...
+
 
 class LayerStore(LayerReader, Protocol):
     """Layers by ChainID."""

@@ -21,7 +21,8 @@ from engine.lib.gocompat.units import human_size
 from engine.operations.disk.reclaim import SpaceReclaimer
 from engine.operations.disk.watch import DiskWatch
 from engine.operations.disk_usage import Sizes
-from engine.planning.disk import content_sizes, protected_sizes
+from engine.planning.disk import protected_sizes
+from engine.planning.image.sizes import stored_bytes
 
 logger = logging.getLogger("ishmael")
 CAUSE = Cause(actor="reactor:engine", correlation="disk")
@@ -142,8 +143,7 @@ class DiskAlarm:
     async def _measure(self, disk: DiskSpace) -> Sequence[DiskUser]:
         """Return the largest users of the disk, of those that can be measured."""
         views = self._store.views
-        images = {digest: size for state in views.images for digest, size in content_sizes(state).items()}
-        sizes = {"images": sum(images.values())}
+        sizes = {"images": stored_bytes(*views.images)}
         sizes |= {f"snapshot {state.reference}": state.size_bytes for state in views.snapshots}
         for name, size in protected_sizes(views).items():
             sizes[f"the rollback target of {name}, which `docker rollback --forget {name}` deletes"] = size

@@ -29,6 +29,7 @@ from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.planning.claims import Claim, Deleter
 from engine.planning.image.removal import Removal, RemovalPlans
+from engine.planning.image.sizes import freed_sizes
 from engine.planning.prune import ImagePrune, children_first, is_prunable_image
 from engine.planning.undo import keeping
 from engine.reactors.image.reactor import ImageReactor
@@ -96,7 +97,7 @@ class ImageRemovals:
         """Remove the images without a tag, or with `dangling=false` all images that no container uses.
 
         Returns:
-            What was untagged and deleted, and the bytes in the deleted layers that undo does not keep.
+            What was untagged and deleted, and the bytes that this has freed: not what undo or the build cache keeps.
         """
         filters.validate(PRUNE_FILTERS | {"dangling", UNUSED_FOR})
         with single_prune(self._prune_lock):
@@ -105,15 +106,13 @@ class ImageRemovals:
             if is_dry_run(filters):
                 return await self._dry_run(matches, cause, only_dangling=only_dangling)
             images = self._store.views.images
-            kept_layers = self._store.views.kept.layers
+            before = {str(state.image_id): state for state in images}
+            borrowed_layers = await self._images.borrowed_layers()
             all_records: list[Record] = []
-            reclaimed_bytes = 0
             async for listed in Yielding(children_first(images)):
                 state = images.get(listed.image_id)  # The list is as old as the prune.
                 if not (state and is_prunable_image(state, images, only_dangling=only_dangling) and matches(state)):
                     continue
-                platforms = self._plans.platforms_of(images.names_of(state.image_id).all)
-                layers = {str(layer.chain_id): layer for image in (state, *platforms) for layer in image.layers}
                 try:
                     records = await self._remove_unused(state, cause)
                     if not only_dangling and not records:
@@ -121,8 +120,8 @@ class ImageRemovals:
                 except Rejected:
                     continue  # another request removed or used it meanwhile
                 all_records += records
-                deleted = filter(None, (layers.get(record.get("Deleted", "")) for record in records))
-                reclaimed_bytes += sum(layer.size for layer in deleted if layer.chain_id not in kept_layers)
+            deleted = list(filter(None, (before.get(record.get("Deleted", "")) for record in all_records)))
+            reclaimed_bytes = sum(freed_sizes(self._store.views, deleted, borrowed_layers))
             await self._forget_unreachable_documents(cause)
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._store, "image", reclaimed_bytes, cause)
@@ -167,8 +166,7 @@ class ImageRemovals:
     async def _dry_run(self, matches: Matcher, cause: Cause, *, only_dangling: bool) -> tuple[list[Record], int]:
         prune = ImagePrune(self._dry_runs.claims_for(cause, dry_run=True))
         records: list[Record] = []
-        reclaimed_bytes = 0
-        kept_layers = set(self._store.views.kept.layers)
+        deleted: list[ImageState] = []
         for removal in prune.removals(matches, only_dangling=only_dangling):
             state = removal.image
             records += [{"Untagged": parse(name).familiar} for name in removal.names]
@@ -176,12 +174,10 @@ class ImageRemovals:
                 layers = prune.unused_layers(state)
                 records += [{"Deleted": digest} for digest in (state.image_id, *layers)]
                 terms = await self._retention.terms_for(cause, (ObjectKind.IMAGE, state.image_id))
-                if keeping.keeps_files(self._keep(terms, removal, needs_space=True)):
-                    kept_layers.update(state.chain)
-                freed = set(layers) - kept_layers
-                reclaimed_bytes += sum(layer.size for layer in state.layers if layer.chain_id in freed)
+                if not keeping.keeps_files(self._keep(terms, removal, needs_space=True)):
+                    deleted.append(state)
             await trio.lowlevel.checkpoint()
-        return records, reclaimed_bytes
+        return records, sum(freed_sizes(self._store.views, deleted, await self._images.borrowed_layers()))
 
     async def _remove_unused(self, state: ImageState, cause: Cause) -> list[Record]:
         """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""

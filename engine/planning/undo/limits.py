@@ -11,6 +11,7 @@ from engine.config.disk import limit_bytes
 from engine.config.undo import MIN_FREE, UndoConfig
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.planning.actors import user_of
+from engine.planning.image.sizes import Part, layer_parts, own_sizes
 from engine.planning.transactions import volume_names
 from engine.projections.images import Images
 
@@ -53,25 +54,24 @@ def next_expiry(records: Iterable[KeptState], config: UndoConfig, now_ns: int) -
 
 def sizes_of(records: Sequence[KeptState], images: Images) -> Sizes:
     """Return the size of each record. A layer counts for the newest record that holds it, unless an image has it."""
-    counted = set(images.layers)
-    sizes: dict[str, int] = {}
-    for record in reversed(records):
-        if (image := record.held_image) is not None:
-            layers = [layer for layer in image.added.layers if layer.chain_id not in counted]
-            sizes[record.kept_id] = sum(layer.size + layer.blob.size for layer in layers)
-            counted.update(image.chain)
-        elif not has_files(record):
+    held = {str(record.kept_id): image for record in records if (image := record.held_image) is not None}
+    sizes = dict(zip(held, own_sizes(list(held.values()), _parts_of(images) if held else ()), strict=True))
+    for record in records:
+        if not has_files(record):
             sizes[record.kept_id] = 0
-        elif record.size is not None:
+        elif record.held_image is None and record.size is not None:
             sizes[record.kept_id] = record.size
     return sizes
 
 
 def bytes_to_pull(records: Iterable[KeptState], images: Images) -> int:
-    """Return the space that the pulls of removed images take, without the layers that present images have."""
-    added = [record.removed.image.added for record in records if record.removed.image is not None]
-    layers = {layer.chain_id: layer for image in added for layer in image.layers if layer.chain_id not in images.layers}
-    return sum(image.config.size for image in added) + sum(layer.size + layer.blob.size for layer in layers.values())
+    """Return the space that the pulls of removed images take, without the parts that present images have."""
+    removed = [record.removed.image for record in records if record.removed.image is not None]
+    return sum(own_sizes(removed, _parts_of(images)))
+
+
+def _parts_of(images: Images) -> set[Part]:
+    return layer_parts(images.layers) | {Part(digest, is_layer=False) for digest in images.blobs}
 
 
 def has_files(record: KeptState) -> bool:

@@ -5,7 +5,7 @@ It combines pull, push, load, commit, names, removal and collection, which share
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import trio
@@ -15,7 +15,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.transfer import ReportTransferFailed
 from engine.aggregates.kept import ObjectKind
-from engine.aggregates.values.ids import Digest, ImageID
+from engine.aggregates.values.ids import ChainID, Digest, ImageID
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.platform import Platform
 from engine.config.daemon import DaemonConfig
@@ -146,6 +146,10 @@ class ImageReactor:
     async def prune(self, occasion: str = "a prune") -> int:
         """Discard unused content, including that of failed pulls. Return the number of blobs and layers."""
         return await self._collector.prune(occasion)
+
+    async def borrowed_layers(self) -> Mapping[ChainID, str]:
+        """See `LayerReader.borrowed`."""
+        return await self._drivers.layers.borrowed()
 
     async def collect_unused(self) -> int:
         """Discard unused content without a lease. Return the number of blobs and layers."""

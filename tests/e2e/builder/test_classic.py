@@ -300,12 +300,10 @@ def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
     engine.cli("rmi", "loose")
     rows = {row["Description"]: row for row in engine.json("/v1.47/system/df")["BuildCache"]}
     kept_record, loose = (next(row for name, row in rows.items() if word in name) for word in ("/kept", "/loose"))
-    assert (kept_record["Size"], kept_record["Shared"], loose["Size"], loose["Shared"]) == (
-        100_000,
-        True,
-        50_000,
-        False,
-    )
+    assert (kept_record["Shared"], loose["Shared"]) == (True, False)
+    assert (kept_record["Size"], loose["Size"]) == (0, 0), "their files count for the image, and for undo"
+    engine.post("/undo/forget?all=1")
+    engine.wait_for(lambda: engine.json("/system/df")["BuildCacheUsage"].get("Reclaimable", 0) >= 50_000)
     assert engine.post('/build/prune?filters={"label":["keep"]}')["CachesDeleted"] == []
     pruned = engine.post('/build/prune?filters={"label!":["keep"]}')
     assert loose["ID"] in pruned["CachesDeleted"]

@@ -76,6 +76,9 @@ class SimulatedLayers(Part):
     async def discard_layer(self, chain_id: ChainID) -> None:
         await trio.lowlevel.checkpoint()
 
+    async def borrowed(self) -> Mapping[ChainID, str]:
+        return {}
+
     async def inventory(self) -> StorageInventory:
         def look() -> StorageInventory:
             containers = tuple(ContainerID(container_id) for container_id in sorted(self.machine.rootfs))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from engine.aggregates.container.commands import CreateContainer, ReportStarted, StartContainer
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.ids import ContainerID, short
@@ -31,3 +33,9 @@ async def container(engine: TestEngine, image_name: str, *, running: bool = Fals
         await engine.execute(StartContainer(container_id=container_id, at=2))
         await engine.execute(ReportStarted(container_id=container_id, run=1, at=3, pid=4711, endpoints=(), ports=()))
     return container_id
+
+
+def blob_sizes(manifest: bytes) -> list[int]:
+    """Return the bytes of an image's configuration, and then those of its layers' blobs."""
+    document = json.loads(manifest)
+    return [blob["size"] for blob in (document["config"], *document["layers"])]

@@ -14,12 +14,15 @@ from engine.aggregates.container.commands import StartContainer
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.operations.disk_usage import Sizes
 from tests.support.images import image_of, layer_of
-from tests.support.parts.image_api import container, pulled
+from tests.support.parts.image_api import blob_sizes, container, pulled
 from tests.support.served_engine import TestEngine, running_engine
 
 pytestmark = pytest.mark.root
 
 BASE = layer_of({"base": bytes(10_000)})
+WEB, DB = image_of(BASE, layer_of({"web": bytes(2_000)})), image_of(BASE, layer_of({"db": bytes(300)}))
+BASE_BYTES = 10_000 + blob_sizes(WEB.manifest)[1]
+WEB_BYTES, DB_BYTES = 12_000 + sum(blob_sizes(WEB.manifest)), 10_300 + sum(blob_sizes(DB.manifest))
 
 
 class CountingTrees:
@@ -45,16 +48,18 @@ async def images_of(engine: TestEngine, version: str = "v1.53") -> dict[str, Any
 async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
     """Once in the total, and in each image as shared; an image without shared layers has 0."""
     async with running_engine(tmp_path) as engine:
-        await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
-        await pulled(engine, "db:1", image_of(BASE, layer_of({"db": bytes(300)})))
-        await pulled(engine, "lone:1", image_of(layer_of({"lone": bytes(40)})))
+        await pulled(engine, "web:1", WEB)
+        await pulled(engine, "db:1", DB)
+        lone = image_of(layer_of({"lone": bytes(40)}))
+        await pulled(engine, "lone:1", lone)
+        lone_bytes = 40 + sum(blob_sizes(lone.manifest))
         usage = await images_of(engine)
         sizes = {row["RepoTags"][0]: (row["Size"], row["SharedSize"]) for row in usage["Items"]}
-        assert sizes == {"web:1": (12_000, 10_000), "db:1": (10_300, 10_000), "lone:1": (40, 0)}
+        assert sizes == {"web:1": (WEB_BYTES, BASE_BYTES), "db:1": (DB_BYTES, BASE_BYTES), "lone:1": (lone_bytes, 0)}
         assert (usage["TotalCount"], usage.get("ActiveCount", 0)) == (3, 0)
-        assert usage["TotalSize"] == usage["Reclaimable"] == 12_340
+        assert usage["TotalSize"] == usage["Reclaimable"] == WEB_BYTES + DB_BYTES - BASE_BYTES + lone_bytes
         _, old = await engine.ask("GET", "/v1.44/system/df")
-        assert old["LayersSize"] == 12_340
+        assert old["LayersSize"] == usage["TotalSize"]
         assert not any("VirtualSize" in row for row in old["Images"])
         _, older = await engine.ask("GET", "/v1.43/system/df")  # whose CLI computes what is an image's own from it
         assert all(row["VirtualSize"] == row["Size"] > 0 for row in older["Images"])
@@ -63,14 +68,19 @@ async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
 async def test_images_that_containers_use_are_not_reclaimable(tmp_path: Path) -> None:
     """Even if the image is removed and only its layers are left."""
     async with running_engine(tmp_path) as engine:
-        await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
-        await pulled(engine, "db:1", image_of(BASE, layer_of({"db": bytes(300)})))
+        await pulled(engine, "web:1", WEB)
+        await pulled(engine, "db:1", DB)
         await container(engine, "web:1")
         usage = await images_of(engine)
-        assert (usage["TotalSize"], usage["Reclaimable"], usage["ActiveCount"]) == (12_300, 300, 1)
+        own = DB_BYTES - BASE_BYTES
+        assert (usage["TotalSize"], usage["Reclaimable"], usage["ActiveCount"]) == (WEB_BYTES + own, own, 1)
         await engine.ask("DELETE", "/images/web:1?force=1")
         usage = await images_of(engine)
-        assert (usage["TotalSize"], usage["Reclaimable"], usage["TotalCount"]) == (12_300, 300, 1)
+        assert (usage["TotalSize"], usage["Reclaimable"], usage["TotalCount"]) == (
+            DB_BYTES + 2_000,
+            DB_BYTES - 10_000,
+            1,
+        )
         _, usage = await engine.ask("GET", "/v1.53/system/df?type=container&verbose=1")
         (row,) = usage["ContainerUsage"]["Items"]
         assert (row.get("SizeRw", 0), row["SizeRootFs"]) == (0, 12_000)

@@ -24,7 +24,7 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
-from tests.support.parts.image_api import container, pulled
+from tests.support.parts.image_api import blob_sizes, container, pulled
 from tests.support.served_engine import running_engine
 
 pytestmark = pytest.mark.root
@@ -45,6 +45,7 @@ async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
         await container(engine, "alpine:3")
         _, images = await engine.ask("GET", "/images/json?shared-size=1")
         by_id = {image["Id"]: image for image in images}
+        shared = 1002 + blob_sizes(first.manifest)[1]
         assert by_id[first.image_id] == {
             "Containers": 1,
             "Created": 0,
@@ -54,14 +55,15 @@ async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
             "ParentId": "",
             "RepoDigests": [f"alpine@{manifest_digest}"],
             "RepoTags": ["alpine:3"],
-            "SharedSize": 1002,
-            "Size": 1002,
+            "SharedSize": shared,
+            "Size": 1002 + sum(blob_sizes(first.manifest)),
         }
-        assert (by_id[two.image_id]["Size"], by_id[two.image_id]["SharedSize"]) == (1008, 1002)
+        assert by_id[two.image_id]["Size"] == 1008 + sum(blob_sizes(two.manifest))
+        assert by_id[two.image_id]["SharedSize"] == shared
         _, images = await engine.ask("GET", "/v1.43/images/json")
         assert {(image["VirtualSize"], image["Containers"], image["SharedSize"]) for image in images} == {
-            (1002, -1, -1),
-            (1008, -1, -1),
+            (by_id[first.image_id]["Size"], -1, -1),
+            (by_id[two.image_id]["Size"], -1, -1),
         }
 
 
@@ -254,11 +256,13 @@ async def test_prune_removes_dangling_images_and_optionally_all_unused_ones(tmp_
         status, report = await engine.ask("POST", "/images/prune")
         assert status == 200
         assert {"Deleted": old.image_id} in report["ImagesDeleted"]
-        assert report["SpaceReclaimed"] == 0, "its only layer belongs to an image that is used, too"
+        assert report["SpaceReclaimed"] == blob_sizes(old.manifest)[0], (
+            "its only layer belongs to an image that is used, too"
+        )
         _, report = await engine.ask("POST", f"/images/prune?{query(dangling=['false'])}")
         assert {"Deleted": new.image_id} in report["ImagesDeleted"]
         assert {"Untagged": "alpine:latest"} in report["ImagesDeleted"]
-        assert report["SpaceReclaimed"] == 6
+        assert report["SpaceReclaimed"] == 6 + blob_sizes(new.manifest)[0], "the blob of its layer stays"
         _, images = await engine.ask("GET", "/images/json")
         assert [image["RepoTags"] for image in images] == [["used:latest"]]
         assert (await engine.ask("POST", "/images/prune"))[1] == {"ImagesDeleted": None, "SpaceReclaimed": 0}

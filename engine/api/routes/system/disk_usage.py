@@ -13,6 +13,7 @@ from quart import Blueprint, Response
 
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.values.container.mounts import volume_mountpoint
+from engine.aggregates.values.ids import ChainID
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.params import Query
@@ -29,6 +30,8 @@ from engine.lib.errors import Reason, Rejected
 from engine.operations.disk_usage import Sizes
 from engine.planning.builder.cache_policy import Record
 from engine.planning.container.status import counts_as_running
+from engine.planning.disk import counted_as_build_cache
+from engine.planning.image.sizes import Part, layer_parts, stored_bytes, stored_sizes
 from engine.version import ApiVersion
 
 TYPES = ("container", "image", "volume", "build-cache")
@@ -84,13 +87,16 @@ class DiskUsage:
         self._store = store
 
     async def images(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
-        """Return the images. A layer counts once, even if several images have it or only containers still use it."""
+        """Return the images. A part counts once, also if only containers use it, and not if it is build cache."""
         views = self._store.views
         states = [state for state in views.images if state.status is ImageStatus.READY]
-        sizes = {layer.chain_id: layer.size async for state in Yielding(states) for layer in state.layers}
-        used_by_containers = set(views.containers.layers)
-        sizes |= await self._sizes.layers(sorted(used_by_containers - sizes.keys()))
         users = {state.image_id: len(views.containers.using_image(state.image_id)) for state in states}
+        cached = {state.image_id for state in counted_as_build_cache(views)}
+        sizes = stored_sizes(*(state for state in states if state.image_id not in cached))
+        layers_in_use = layer_parts(views.containers.layers)
+        in_use = layers_in_use | stored_sizes(*(state for state in states if users[state.image_id])).keys()
+        without_image = await self._sizes.layers(sorted(ChainID(part.digest) for part in layers_in_use - sizes.keys()))
+        sizes |= {Part(chain_id, is_layer=True): size for chain_id, size in without_image.items()}
         items = [
             image_serializers.summary(
                 state,
@@ -98,14 +104,14 @@ class DiskUsage:
                 image_serializers.ListFacts(containers=users[state.image_id], shared=views.images.layers),
                 max(version, (1, 51)),
             )
-            | ({"VirtualSize": state.size} if version < image_serializers.ONE_SIZE_SINCE else {})
+            | ({"VirtualSize": stored_bytes(state)} if version < image_serializers.ONE_SIZE_SINCE else {})
             async for state in Yielding(states)
         ]
         total = sum(sizes.values())
         usage = {
             "ActiveCount": sum(1 for count in users.values() if count),
             "TotalCount": len(states),
-            "Reclaimable": sum(size for chain_id, size in sizes.items() if chain_id not in used_by_containers),
+            "Reclaimable": sum(size for part, size in sizes.items() if part not in in_use),
             "TotalSize": total,
         }
         return _section("ImageUsage", usage, "Images", items, legacy=legacy, verbose=verbose) | (

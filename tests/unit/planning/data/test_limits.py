@@ -65,8 +65,8 @@ def test_a_shortage_has_a_reason(config: dict[str, Any], disk: dict[str, Any], r
         (replace(DATA, size=7, is_empty=True), 7, "files"),
         (replace(DATA, size=7, lost="full"), 0, ""),
         (NET, 0, ""),
-        (BUILT, 110, "files data"),
-        (PULLED, 110, "files replaceable"),
+        (BUILT, 120, "files data"),
+        (PULLED, 120, "files replaceable"),
         (kept(image(), deleted=False), 0, ""),
     ],
 )

@@ -210,6 +210,10 @@ class LinuxLayerStore:
         with as_driver_error("inventory"):
             return await trio.to_thread.run_sync(_inventory, self._layout, limiter=self._limiter)
 
+    async def borrowed(self) -> dict[ChainID, str]:
+        with as_driver_error("find borrowed layers"):
+            return await trio.to_thread.run_sync(_borrowed, self._layout, limiter=self._limiter)
+
     async def sync(self) -> None:
         """Flush the file system once and record all layers that were complete before as durable. Idempotent."""
         with as_driver_error("sync layers"):
@@ -361,6 +365,16 @@ def _inventory(layout: DataRootLayout) -> StorageInventory:
         layers=tuple(ChainID(f"sha256:{name}") for name in _names(layout.layers)),
         containers=tuple(ContainerID(name) for name in _names(layout.rootfs)),
     )
+
+
+def _borrowed(layout: DataRootLayout) -> dict[ChainID, str]:
+    """Find the layers whose `diff` is a link to that of a snapshot (builder/lent_snapshots.py)."""
+    lenders = {}
+    for name in _names(layout.layers):
+        with contextlib.suppress(OSError):  # It is no link, or has just been discarded.
+            link = os.readlink(f"{layout.layers}/{name}/diff")
+            lenders[ChainID(f"sha256:{name}")] = os.path.basename(os.path.dirname(link))
+    return lenders
 
 
 def _names(path: str) -> list[str]:

@@ -1,0 +1,68 @@
+"""The bytes that images take on the disk, for every figure that is shown or acted on. Pure.
+
+An image is stored twice: as unpacked layers, and as the blobs that a push or a save sends. See
+docs/internals/decisions/0013-sizes-on-disk.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.kept import RemovedImage
+from engine.projections.views import Views
+
+StoredImage = ImageState | RemovedImage
+
+
+class Part(NamedTuple):
+    """An unpacked layer by its chain id, or a blob by its digest. A lowest layer and its tar have the same digest."""
+
+    digest: str
+    is_layer: bool
+
+
+def stored_sizes(*images: StoredImage) -> dict[Part, int]:
+    """Return the bytes of each part of these images. A part that several have is there once."""
+    sizes = {}
+    for image in images:
+        content = image.added if isinstance(image, RemovedImage) else image
+        blobs = (content.config, *image.compressed.values(), *(layer.blob for layer in content.layers))
+        sizes.update({Part(layer.chain_id, is_layer=True): layer.size for layer in content.layers})
+        sizes.update({Part(blob.digest, is_layer=False): blob.size for blob in blobs if blob is not None})
+    return sizes
+
+
+def stored_bytes(*images: StoredImage) -> int:
+    return sum(stored_sizes(*images).values())
+
+
+def layer_parts(chain_ids: Iterable[str]) -> set[Part]:
+    return {Part(chain_id, is_layer=True) for chain_id in chain_ids}
+
+
+def own_sizes(images: Sequence[StoredImage], staying: Iterable[Part]) -> list[int]:
+    """Return the bytes that each image frees if they are deleted in this order, and the parts `staying` are not."""
+    counted = set(staying)
+    own = []
+    for image in reversed(images):
+        sizes = stored_sizes(image)
+        own.append(sum(size for part, size in sizes.items() if part not in counted))
+        counted.update(sizes)
+    return own[::-1]
+
+
+def freed_sizes(views: Views, deleted: Sequence[ImageState], borrowed_layers: Iterable[str] = ()) -> list[int]:
+    """Return `own_sizes` without what other images, containers and undo hold.
+
+    Args:
+        views: The projections, from before or after the deletion.
+        deleted: The images, in the order of their deletion.
+        borrowed_layers: The chain ids of the layers whose files stay in the build cache.
+    """
+    deleted_ids = {state.image_id for state in deleted}
+    others = (state for state in views.images if state.image_id not in deleted_ids)
+    kept = filter(None, (record.held_image for record in views.kept))
+    layers = layer_parts((*views.containers.layers, *borrowed_layers))
+    return own_sizes(deleted, stored_sizes(*others, *kept).keys() | layers)
