@@ -356,6 +356,23 @@ async def test_a_relay_passes_on_a_reset_after_the_data_before_it(world: World, 
                 await receiver.receive_some()
 
 
+@pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
+async def test_a_relay_passes_on_the_bytes_after_urgent_data(world: World, is_closed: bool) -> None:
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))
+    with trio.socket.from_stdlib_socket(server) as listener, trio.fail_after(DEADLINE_S):
+        with socket.create_connection(("::1", 8080)) as client:
+            client.send(b"before!", socket.MSG_OOB)
+            client.send(b" after")
+            if is_closed:
+                client.shutdown(socket.SHUT_WR)
+            with (await listener.accept())[0] as accepted:
+                received = b""
+                while len(received) < len(b"before after") and (chunk := await accepted.recv(100)):
+                    received += chunk
+                assert received == b"before after"
+
+
 async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: World) -> None:
     container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
     server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))

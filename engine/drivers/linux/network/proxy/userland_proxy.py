@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import ipaddress
+import os
 import resource
 import socket
 import struct
@@ -24,6 +26,7 @@ from engine.drivers.linux.network.connections import ConnectionLimiter, Slot
 from engine.drivers.linux.network.proxy.hostports import let_in
 from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
 from engine.lib.concurrency.bulkhead import Bulkhead
+from engine.lib.files import closing_fd
 from engine.lib.sockets.accepting import SHORT_OF_DESCRIPTORS, accept_forever
 from engine.lib.sockets.local_addresses import CONTROL_BYTES, ControlMessage, reply_source
 
@@ -33,7 +36,10 @@ _CONNECTIONS_MAX = 8192
 _DRAIN_S = 10
 _IPV6_SUBNET_BYTES = 8
 _ORDERLY_CLOSE = struct.pack("ii", 0, 0)
+_PIPE_BYTES = 1 << 20
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+_SPLICE_BYTES_MAX = 4 << 20
+"""A pipe counts pages, and those of a socket are often larger than 4 KiB."""
 _UDP_IDLE_S = 90
 """How long an idle UDP flow is kept: moby's UDPConnTrackTimeout."""
 OpenSocket = Callable[[int, int], Awaitable[trio.socket.SocketType]]
@@ -98,9 +104,9 @@ class Relays:
 
 
 def _connections_max() -> int:
-    """With two descriptors for TCP and one for UDP, this is at most half of the engine's limit."""
+    """With up to six descriptors for TCP and one for UDP, this is at most half of the engine's limit."""
     descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return min(max(descriptors_max // 6, 16), _CONNECTIONS_MAX)
+    return min(max(descriptors_max // 14, 16), _CONNECTIONS_MAX)
 
 
 def _client_of(host: str) -> str | bytes:
@@ -143,12 +149,9 @@ async def _copy(source: socket.socket, sink: socket.socket, slot: Slot) -> None:
     sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
     while True:
         await trio.lowlevel.wait_readable(source)
-        moved_bytes = _move(source, sink)
-        if moved_bytes == 0:
-            break
-        if moved_bytes is None:
-            await trio.lowlevel.wait_writable(sink)
-        slot.used()
+        with contextlib.suppress(BlockingIOError):
+            if not await _move(source, sink, slot):
+                break
     sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
     sink.shutdown(socket.SHUT_WR)
 
@@ -159,23 +162,37 @@ async def _flush(sock: socket.socket) -> None:
     await trio.lowlevel.wait_writable(sock)
 
 
-def _move(source: socket.socket, sink: socket.socket) -> int | None:
-    """Move as many bytes as the sink accepts now.
-
-    The rest stays in the source's socket, so a connection that is idle or stalled holds no buffer in the engine.
+async def _move(source: socket.socket, sink: socket.socket, slot: Slot) -> bool:
+    """Move the bytes that have arrived through a pipe, which exists only that long. They stay in the kernel.
 
     Returns:
-        The number of bytes; 0 at the end of the stream; None if a socket is not ready.
+        False at the end of the stream.
+
+    Raises:
+        BlockingIOError: No bytes have arrived.
     """
-    try:
-        data = source.recv(_CHUNK_BYTES, socket.MSG_PEEK)
-        if not data:
-            return 0
-        sent = sink.send(data)
-    except BlockingIOError:
-        return None
-    source.recv(sent, socket.MSG_TRUNC)  # Discards the bytes without copying them again.
-    return sent
+    read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    with closing_fd(read_fd), closing_fd(write_fd):
+        with contextlib.suppress(PermissionError):  # The user's pipes have reached their limit.
+            fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        if not (waiting_bytes := _fill(write_fd, source)):
+            return False
+        while True:
+            slot.used()
+            with contextlib.suppress(BlockingIOError):
+                waiting_bytes -= os.splice(read_fd, sink.fileno(), waiting_bytes)
+            if not waiting_bytes:
+                return True
+            await trio.lowlevel.wait_writable(sink)
+
+
+def _fill(pipe_fd: int, source: socket.socket) -> int:
+    """Fill an empty pipe. Return the number of bytes, or 0 at the end of the stream. Raises BlockingIOError."""
+    with contextlib.suppress(BlockingIOError):
+        if moved_bytes := os.splice(source.fileno(), pipe_fd, _SPLICE_BYTES_MAX):
+            return moved_bytes
+    # splice(2) stops at urgent data, and reports that like an empty socket or the end of the stream. recv(2) passes it.
+    return os.write(pipe_fd, source.recv(1))
 
 
 class _UdpClient:
