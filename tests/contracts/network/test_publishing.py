@@ -395,6 +395,20 @@ async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: Wo
         assert b"".join([chunk async for chunk in accepted]) == payload[: sent[clients[0]]]
 
 
+async def test_relayed_udp_ports_without_clients_share_one_task(world: World) -> None:
+    def tasks_below(task: trio.lowlevel.Task) -> int:
+        return sum(1 + tasks_below(child) for nursery in task.child_nurseries for child in nursery.child_tasks)
+
+    network = await world.network(18)
+    before = tasks_below(trio.lowlevel.current_root_task())
+    ports = [published(number, number, "udp", host_ip="::1") for number in range(10_000, 10_500)]
+    container = await world.container(network, 2, *ports)
+    assert tasks_below(trio.lowlevel.current_root_task()) < before + 5
+    for number in (10_000, 10_499):
+        await world.serve_udp(container.netns_fd, number)
+        assert await world.ask_udp(HOST, "::1", number) == f"{number} hello"
+
+
 async def test_a_client_with_many_connections_does_not_displace_an_idle_one_of_another(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

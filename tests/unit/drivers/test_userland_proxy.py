@@ -9,6 +9,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.linux.network.proxy.routes import Route
 from engine.drivers.linux.network.proxy.userland_proxy import Relays
 
 
@@ -20,7 +21,7 @@ class StopOnWakeUp(trio.abc.Instrument):
         self._bound = bound
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        if task.name == "relay":
+        if task.name == "port-relay":
             self._scope.cancel()
             self._bound.close()
 
@@ -40,9 +41,8 @@ async def test_a_client_that_arrives_as_the_relay_stops_causes_no_error(
             bound.listen()
         host, number = bound.getsockname()
         port = PublishedPort(host_ip=host, host_port=number, container_port=80, protocol=protocol)
-        scope = trio.CancelScope()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(Relays(open_socket).run, scope, bound, port, (host, 80), name="relay")
+            [scope] = Relays(open_socket).start(nursery, [Route(bound, port, (host, 80))])
             await trio.testing.wait_all_tasks_blocked()
             client.connect((host, number))
             client.send(b"hello")

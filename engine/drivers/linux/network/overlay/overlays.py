@@ -42,6 +42,7 @@ from engine.drivers.linux.network.overlay.vxlan import (
 from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, WireGuardLink, wire_address, wireguard_family
 from engine.drivers.linux.network.proxy import hostports
 from engine.drivers.linux.network.proxy.hostports import Reservation
+from engine.drivers.linux.network.proxy.routes import Route
 from engine.drivers.linux.network.proxy.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox.joining import veth_name
 from engine.lib.errors import DriverError
@@ -74,7 +75,7 @@ class LinuxOverlays:
         self._wire: WireGuardLink | None = None
         self._probes = PathProbes(kernel)
         self._relays = Relays(kernel.socket_to_containers)
-        self._relayed: dict[str, tuple[Reservation, trio.CancelScope]] = {}
+        self._relayed: dict[str, tuple[Reservation, list[trio.CancelScope]]] = {}
 
     async def use_key(self, private_key: bytes) -> bytes:
         if not await self._kernel.links.call(wireguard_family):
@@ -130,8 +131,9 @@ class LinuxOverlays:
         """Bind the ports for IPv6, and pass the clients that no rule takes on to the mesh of IPv4."""
         assert self._kernel.nursery is not None, "the driver is running"
         for place in self._relayed.keys() - ports.keys():
-            reservation, scope = self._relayed.pop(place)
-            scope.cancel()
+            reservation, scopes = self._relayed.pop(place)
+            for scope in scopes:
+                scope.cancel()
             reservation.close()
         for port in (port for place, port in ports.items() if place not in self._relayed):
             published = PublishedPort(
@@ -139,14 +141,12 @@ class LinuxOverlays:
             )
             with contextlib.suppress(DriverError, OSError):  # Another program serves this port for IPv6.
                 if not self._kernel.options.relays:
-                    self._relayed[port.place] = Reservation(published, _bound(port, IPV6)), trio.CancelScope()
+                    self._relayed[port.place] = Reservation(published, _bound(port, IPV6)), []
                     continue
                 reserved = hostports.reserve(published, _LOOPBACK, relayed=True)
                 if reserved is not None and reserved.socket is not None:
-                    scope = trio.CancelScope()
-                    self._relayed[port.place] = reserved, scope
-                    target = (_LOOPBACK, port.port)
-                    self._kernel.nursery.start_soon(self._relays.run, scope, reserved.socket, published, target)
+                    route = Route(reserved.socket, published, (_LOOPBACK, port.port))
+                    self._relayed[port.place] = reserved, self._relays.start(self._kernel.nursery, [route])
 
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
         await self._kernel.links.call(partial(virtual_ips.install, vips), netns_fd=netns_fd)

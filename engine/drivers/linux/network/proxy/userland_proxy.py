@@ -2,8 +2,8 @@
 
 See docs/internals/design/network.md.
 
-Owns: copying TCP streams with half-close, and UDP datagrams with one upstream socket per client. The caller binds
-the socket (hostports.py), and closes it after the relay was cancelled.
+Owns: copying TCP streams with half-close. UDP is in udp_relay.py. The caller binds the socket (hostports.py), and
+closes it after the relay was cancelled.
 """
 
 from __future__ import annotations
@@ -16,32 +16,28 @@ import os
 import resource
 import socket
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import trio
 
-from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.linux.network.connections import ConnectionLimiter, Slot
 from engine.drivers.linux.network.proxy.hostports import let_in
 from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
+from engine.drivers.linux.network.proxy.routes import Route, client_of
+from engine.drivers.linux.network.proxy.udp_relay import UdpRelay
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.files import closing_fd
-from engine.lib.sockets.accepting import SHORT_OF_DESCRIPTORS, accept_forever
-from engine.lib.sockets.local_addresses import CONTROL_BYTES, ControlMessage, reply_source
+from engine.lib.sockets.accepting import accept_forever
 
-_CHUNK_BYTES = 65536
 _CONNECTIONS_MAX = 8192
 """The limit for TCP, and again for UDP. A connection costs the engine about 15 KiB."""
 _DRAIN_S = 10
-_IPV6_SUBNET_BYTES = 8
 _ORDERLY_CLOSE = struct.pack("ii", 0, 0)
 _PIPE_BYTES = 1 << 20
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _SPLICE_BYTES_MAX = 4 << 20
 """A pipe counts pages, and those of a socket are often larger than 4 KiB."""
-_UDP_IDLE_S = 90
-"""How long an idle UDP flow is kept: moby's UDPConnTrackTimeout."""
 OpenSocket = Callable[[int, int], Awaitable[trio.socket.SocketType]]
 """Opens a socket, given its family and kind."""
 
@@ -57,23 +53,47 @@ class Relays:
         self._bulkhead = Bulkhead("port relay")
         self.holds = RelayHolds()
 
-    async def run(
-        self, scope: trio.CancelScope, bound: socket.socket, port: PublishedPort, target: tuple[str, int]
-    ) -> None:
-        """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed.
+    def start(self, nursery: trio.Nursery, routes: Sequence[Route]) -> list[trio.CancelScope]:
+        """Relay ports until the returned scopes are cancelled. SCTP is not relayed.
 
-        Open TCP connections then get some time to deliver what the container has sent before its exit. Those that
-        arrived while the port was held have no such limit, because they may be for the next container.
+        A client's error ends only that client. All UDP ports share one task, because media servers publish thousands.
         """
-        let_in(bound)
-        listener = trio.socket.from_stdlib_socket(bound)
+        scopes = []
+        for route in routes:
+            if route.port.protocol == "tcp":
+                scopes.append(trio.CancelScope())
+                nursery.start_soon(self._relay_tcp, scopes[-1], route, name="port-relay")
+            elif route.port.protocol == "sctp":
+                let_in(route.bound)
+        if udp_routes := [route for route in routes if route.port.protocol == "udp"]:
+            scopes.append(trio.CancelScope())
+            nursery.start_soon(self._relay_udp, scopes[-1], udp_routes, name="port-relay")
+        return scopes
 
-        async def connect() -> trio.socket.SocketType:
-            upstream = await _connected(self._open_socket, listener.type, target)
-            if scope.cancel_called:  # The address may be another container's by now.
-                upstream.close()
-                raise ConnectionRefusedError(errno.ECONNREFUSED, "the port is no longer published")
-            return upstream
+    async def _connect(self, scope: trio.CancelScope, route: Route) -> trio.socket.SocketType:
+        upstream = await _connected(self._open_socket, route.bound.type, route.target)
+        if scope.cancel_called:  # The address may be another container's by now.
+            upstream.close()
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "the port is no longer published")
+        return upstream
+
+    async def _relay_udp(self, scope: trio.CancelScope, routes: Sequence[Route]) -> None:
+        relay = UdpRelay(routes, partial(self._connect, scope), self._udp_limiter, self._bulkhead)
+        with scope:
+            await self._bulkhead.supervise(relay.run)
+
+    async def _relay_tcp(self, scope: trio.CancelScope, route: Route) -> None:
+        """Serve until `scope` is cancelled.
+
+        Open connections then get some time to deliver what the container has sent before its exit. Those that arrived
+        while the port was held have no such limit, because they may be for the next container.
+        """
+        if scope.cancel_called:  # The socket is closed already.
+            return
+        port = route.port
+        let_in(route.bound)
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(route.bound))
+        connect = partial(self._connect, scope, route)
 
         def begin(client: trio.SocketStream) -> None:
             if self.holds.is_held(port):
@@ -82,15 +102,8 @@ class Relays:
                 connections.start_soon(self._serve, client, connect, name="connection")
 
         async with trio.open_nursery() as held_connections, trio.open_nursery() as connections:
-            with scope:
-                if listener.type == socket.SOCK_DGRAM:
-                    await self._bulkhead.supervise(
-                        partial(_serve_udp, listener, connect, self._udp_limiter, self._bulkhead)
-                    )
-                elif listener.proto in (0, socket.IPPROTO_TCP):
-                    with self.holds.leading_to(port, connect):
-                        make_room = self._tcp_limiter.free_one
-                        await accept_forever(trio.SocketListener(listener), self._bulkhead, begin, make_room)
+            with scope, self.holds.leading_to(port, connect):
+                await accept_forever(listener, self._bulkhead, begin, self._tcp_limiter.free_one)
             connections.cancel_scope.deadline = trio.current_time() + _DRAIN_S
 
     async def _serve(self, client: trio.SocketStream, connect: Connect) -> None:
@@ -109,16 +122,9 @@ def _connections_max() -> int:
     return min(max(descriptors_max // 14, 16), _CONNECTIONS_MAX)
 
 
-def _client_of(host: str) -> str | bytes:
-    """Return what identifies a client: its IPv4 address or its IPv6 subnet, in which it can choose any address."""
-    if ":" not in host:
-        return host
-    return socket.inet_pton(socket.AF_INET6, host.partition("%")[0])[:_IPV6_SUBNET_BYTES]
-
-
 def _peer_of(stream: trio.SocketStream) -> str | bytes:
     try:
-        return _client_of(stream.socket.getpeername()[0])
+        return client_of(stream.socket.getpeername()[0])
     except OSError:  # The client has reset the connection already.
         return ""
 
@@ -193,70 +199,6 @@ def _fill(pipe_fd: int, source: socket.socket) -> int:
             return moved_bytes
     # splice(2) stops at urgent data, and reports that like an empty socket or the end of the stream. recv(2) passes it.
     return os.write(pipe_fd, source.recv(1))
-
-
-class _UdpClient:
-    """A UDP flow, with the socket through which its datagrams reach the container."""
-
-    __slots__ = ("address", "slot", "source", "upstream")
-
-    def __init__(
-        self, address: tuple[object, ...], source: tuple[ControlMessage, ...], upstream: trio.socket.SocketType
-    ) -> None:
-        self.address = address
-        self.source = source
-        """Selects the address that the client has asked, because it discards replies from any other."""
-        self.upstream = upstream
-        self.slot: Slot | None = None
-
-
-async def _serve_udp(
-    listener: trio.socket.SocketType, connect: Connect, limiter: ConnectionLimiter, bulkhead: Bulkhead
-) -> None:
-    clients: dict[tuple[object, ...], _UdpClient] = {}
-
-    async def answer(client: _UdpClient) -> None:
-        with bulkhead.contain():
-            try:
-                with client.upstream, limiter.take(_client_of(str(client.address[0]))) as client.slot:
-                    await _answer_udp(listener, client)
-            finally:
-                clients.pop((client.address, client.source), None)
-
-    async with trio.open_nursery() as nursery:
-        while True:
-            try:
-                data, control, _, address = await listener.recvmsg(_CHUNK_BYTES, CONTROL_BYTES)
-            except ConnectionError:
-                continue
-            except OSError:
-                # A datagram can wake this task just before the relay is cancelled and its socket is closed.
-                await trio.lowlevel.checkpoint_if_cancelled()
-                raise
-            assert isinstance(address, tuple)
-            source = reply_source(control)
-            client = clients.get((address, source))
-            if client is None:
-                try:
-                    client = clients[address, source] = _UdpClient(address, source, await connect())
-                except OSError as error:
-                    if error.errno in SHORT_OF_DESCRIPTORS:
-                        limiter.free_one()
-                    continue
-                nursery.start_soon(answer, client)
-            elif client.slot is not None:
-                client.slot.used()
-            with contextlib.suppress(OSError, trio.ClosedResourceError):
-                await client.upstream.send(data)
-
-
-async def _answer_udp(listener: trio.socket.SocketType, client: _UdpClient) -> None:
-    with contextlib.suppress(OSError, trio.TooSlowError):
-        while True:
-            with trio.fail_after(_UDP_IDLE_S):
-                data = await client.upstream.recv(_CHUNK_BYTES)
-            await listener.sendmsg([data], client.source, 0, client.address)
-            del data  # An idle flow must not hold its last datagram.
 
 
 async def _connected(open_socket: OpenSocket, kind: int, target: tuple[str, int]) -> trio.socket.SocketType:

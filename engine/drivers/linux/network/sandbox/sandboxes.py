@@ -35,6 +35,7 @@ from engine.drivers.linux.network.namespaces import Owner, ReadySandbox
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.proxy import hostports
 from engine.drivers.linux.network.proxy.hostports import Reservation
+from engine.drivers.linux.network.proxy.routes import Route
 from engine.drivers.linux.network.proxy.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox import plugin_links
 from engine.drivers.linux.network.sandbox.joining import (
@@ -339,13 +340,13 @@ class LinuxSandboxes:
         self._endpoints[container_id, join.endpoint.endpoint_id] = resources
         nursery = self._kernel.nursery
         assert nursery is not None, "the driver is running"
-        for reservation in reservations:
-            if reservation.socket is not None and self._is_relayed(join):
-                target = (target_of(join, reservation.port), reservation.port.container_port)
-                scope = trio.CancelScope()
-                resources.relays.append(scope)
-                relay = partial(self._relays.run, scope, reservation.socket, reservation.port, target)
-                nursery.start_soon(relay, name="port-relay")
+        if self._is_relayed(join):
+            routes = [
+                Route(reserved.socket, reserved.port, (target_of(join, reserved.port), reserved.port.container_port))
+                for reserved in reservations
+                if reserved.socket is not None
+            ]
+            resources.relays = self._relays.start(nursery, routes)
 
     def _publications(self, *joins: Join) -> list[Publication]:
         return [publication for join in joins for publication in publications_of(join, self._kernel.options.policy)]
