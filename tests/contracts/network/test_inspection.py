@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import resource
 import secrets
 
 import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.aggregates.values.network.egress import parse_policy
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.linux.network.bridge import bridge_name
 from tests.support.network.netns import HOST_ADDRESS, World
@@ -24,6 +28,22 @@ async def repair_after_a_flush(world: World, ledger: Ledger) -> str:
         await inspector.repair(difference, ledger)
     assert await inspector.inspect(ledger) == []
     return (await trio.run_process(["nft", "list ruleset"], capture_stdout=True)).stdout.decode()
+
+
+async def test_the_firewall_works_in_a_process_with_thousands_of_open_files(world: World) -> None:
+    """libnftables aborts the process if it opens its socket then."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.ExitStack() as files:
+        files.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+        for _ in range(1100):
+            files.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        spec = await world.network(18)
+        assert bridge_name(spec) in await repair_after_a_flush(world, Ledger(networks=(spec,)))
+        container_id = ContainerID(secrets.token_hex(32))
+        joins = [world.plan_join(spec, container_id, 2)]
+        await world.networking.egress.restrict(container_id, parse_policy(("10.0.0.0/8:5432",)), joins)
+        await world.networking.egress.release(container_id)
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,8 @@ from engine.drivers.interfaces.swarm import Overlays, VipUpdate
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
-from engine.drivers.linux.network.firewall.drift import is_as_written
+from engine.drivers.linux.network.firewall.firewall import NftablesFirewall
+from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.netlink import conntrack
 from engine.drivers.linux.network.overlay import rules, virtual_ips, vxlan
@@ -440,15 +441,16 @@ async def test_each_table_of_the_data_path_can_be_compared_with_its_commands() -
         mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=ports)
         path = replace(near.path_to(far, False), mesh=replace(mesh, ipv6_ports=ports))
         assert await near.overlays.apply(path) == {}
-        for table, commands in {
-            ("inet", GUARD_TABLE): rules.guard_rules(path, behind_nat=False),
-            ("ip", rules.MESH_TABLE): mesh_rules(path),
-            ("ip6", rules.MESH_TABLE): rules.ipv6_mesh_rules(path, {"8080/tcp"}),
-            ("netdev", rules.MESH_TABLE): rules.return_rules(path.peers),
-        }.items():
-            assert is_as_written(table, commands), table
-            subprocess.run(["nft", "flush", "table", *table], check=True)
-            assert not is_as_written(table, commands), table
+        with contextlib.closing(NftablesFirewall(Policy())) as firewall:
+            for table, commands in {
+                ("inet", GUARD_TABLE): rules.guard_rules(path, behind_nat=False),
+                ("ip", rules.MESH_TABLE): mesh_rules(path),
+                ("ip6", rules.MESH_TABLE): rules.ipv6_mesh_rules(path, {"8080/tcp"}),
+                ("netdev", rules.MESH_TABLE): rules.return_rules(path.peers),
+            }.items():
+                assert firewall.is_as_written(table, commands), table
+                subprocess.run(["nft", "flush", "table", *table], check=True)
+                assert not firewall.is_as_written(table, commands), table
 
 
 async def test_nothing_enters_a_tunnel_at_another_address_or_reaches_the_host_through_the_mesh() -> None:

@@ -6,7 +6,6 @@ container may change, and links without the engine's name or mark.
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import math
 import os
@@ -23,8 +22,7 @@ from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name
 from engine.drivers.linux.network.egress.rules import FAMILIES
 from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
 from engine.drivers.linux.network.firewall import host_firewall
-from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART, is_as_written
-from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
 from engine.drivers.linux.network.kernel import Kernel
@@ -94,7 +92,7 @@ class LinuxNetworkInspector:
         commands = dict(self._kernel.swarm_tables)
         if egress.containers:
             commands |= {(family, egress.name): egress.all_commands() for family in FAMILIES}
-        changed = {table for table, text in commands.items() if not is_as_written(table, text)}
+        changed = {table for table, text in commands.items() if not self._kernel.firewall.is_as_written(table, text)}
         monitor.changed_tables.update(changed)
 
     def _swarm_tables(self) -> list[Difference]:
@@ -111,8 +109,7 @@ class LinuxNetworkInspector:
         """Find those that a saved ruleset has brought back after the node left. They divert the former ports."""
         if ledger.is_in_swarm or not self._kernel.options.firewall:
             return []
-        with contextlib.closing(Nftables()) as nft:
-            unknown = set(nft.tables()) - self._kernel.swarm_tables.keys()
+        unknown = set(self._kernel.open_nft().tables()) - self._kernel.swarm_tables.keys()
         return [
             _difference(SWARM_TABLE, Deviation.STRAY, f"{family} {name}")
             for family, name in sorted(unknown)
@@ -123,8 +120,7 @@ class LinuxNetworkInspector:
         """Write a table as the driver last did, or delete it if the driver has none."""
         family, name = subject.split()
         removal = f"add table {subject}\ndelete table {subject}\n"
-        with contextlib.closing(Nftables()) as nft:
-            nft.apply(self._kernel.swarm_tables.get((family, name), removal))
+        self._kernel.open_nft().apply(self._kernel.swarm_tables.get((family, name), removal))
         self._kernel.monitor.changed_tables.discard((family, name))
 
     def _bridges(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:

@@ -28,6 +28,7 @@ from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.egress.tables import EgressTables
 from engine.drivers.linux.network.firewall.firewall import DisabledFirewall, Firewall, NftablesFirewall
 from engine.drivers.linux.network.firewall.host_firewall import HostFirewall
+from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.firewall.stale_flows import StaleFlows
 from engine.drivers.linux.network.link_driver import LinkDriver
@@ -109,7 +110,8 @@ class Kernel:
         self._stale_flows: StaleFlows | None = None
         self.swarm_tables: dict[tuple[str, str], str] = {}
         """The text that has written each table of a swarm's data path, by family and name."""
-        self.egress = EgressTables(options.engine_id)
+        self.egress = EgressTables(options.engine_id, self.open_nft)
+        self._nft: Nftables | None = None
         self.pool_sysctls: dict[str, str] = {}
         self._pool: SandboxPool | None = None
         self.nursery: trio.Nursery | None = None
@@ -144,6 +146,12 @@ class Kernel:
     @property
     def stale_flows(self) -> StaleFlows:
         return _running(self._stale_flows)
+
+    def open_nft(self) -> Nftables:
+        """Return the link thread's context of libnftables for the tables of egress lists and of the swarm."""
+        if self._nft is None:
+            self._nft = Nftables()
+        return self._nft
 
     def connects(self, join: Join) -> bool:
         """Whether a container gets an interface on the network."""
@@ -213,6 +221,8 @@ class Kernel:
     def prepare(self) -> None:
         """Write what belongs to no network: static rules, forwarding. Idempotent."""
         self.firewall.prepare()
+        if self.options.firewall:
+            self.open_nft()  # It is opened early; see `Nftables`.
         if not self.options.forward_policy_drop:
             self.firewall.clear_forward_policy_drop()
         if self.ipv6 and self.options.firewall and not self.options.policy.ipv6:
@@ -260,13 +270,15 @@ class Kernel:
             if sock is not None:
                 sock.close()
         self.egress.close()
+        if self._nft is not None:
+            self._nft.close()
         if self._monitor is not None:
             self._monitor.close()
         if self._firewall is not None:
             self._firewall.close()
         if self._deletions is not None:
             self._deletions.close()
-        self._route = self._announcement = self._firewall = self._deletions = self._monitor = None
+        self._route = self._announcement = self._firewall = self._deletions = self._monitor = self._nft = None
 
 
 def has_ipv6() -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,13 +21,17 @@ from engine.lib.errors import DriverError
 
 
 class EgressTables:
-    """Opens nothing until it is used. Methods raise DriverError."""
+    """Opens nothing until it is used. Methods raise DriverError.
 
-    def __init__(self, engine_id: str) -> None:
+    Args:
+        open_nft: Returns the driver's context of libnftables.
+    """
+
+    def __init__(self, engine_id: str, open_nft: Callable[[], Nftables]) -> None:
         self.name = rules.table_name(engine_id)
         self.containers: dict[str, RestrictedContainer] = {}
         """The containers by key. Each is entered even if the kernel refuses it, so that its veths are always sealed."""
-        self._context: Nftables | None = None
+        self._open_nft = open_nft
         self._socket: socket.socket | None = None
         self._counts: dict[str, tuple[int, list[DestinationCount]]] = {}
         """The last result of `counts`. The sets are read only if the total has changed."""
@@ -37,9 +41,7 @@ class EgressTables:
 
     @property
     def _nft(self) -> Nftables:
-        if self._context is None:
-            self._context = Nftables()
-        return self._context
+        return self._open_nft()
 
     @property
     def _netfilter(self) -> socket.socket:
@@ -50,11 +52,8 @@ class EgressTables:
     def close(self) -> None:
         if self._socket is not None:
             self._socket.close()
-        if self._context is not None:
-            self._context.close()
         if self._program_fd >= 0:
             os.close(self._program_fd)
-        self._context = None
         self._socket = None
         self._program_fd = -1
 

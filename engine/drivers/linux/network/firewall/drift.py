@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import socket
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -23,7 +25,7 @@ from engine.drivers.linux.network.firewall import ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import MESH_LINK, TABLE, USER_CHAIN, BridgeRules
 from engine.drivers.linux.network.netlink import links, transport
-from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 from engine.lib.gocompat import regexp
 
 ELEMENT, RULE, PART, TABLE_PART = "firewall element", "firewall rule", "firewall part", "firewall table"
@@ -75,37 +77,43 @@ def _parse_object(rules: Mapping[str, Sequence[str]], family: str, kind: str, li
     return NftObject(family=family, kind=kind, name=name, items=tuple(items))
 
 
-def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
-    """Return the result of `read` if nothing is missing and nothing is stray. Call it on the link thread."""
-    with namespaces.scratch():
-        nft = Nftables()
-        try:
+class Scratch:
+    """An empty namespace, in which rules are written to see how the kernel lists them. Use it on the link thread."""
+
+    def __init__(self) -> None:
+        with namespaces.scratch():
+            self._nft = Nftables()
+            self._netns_fd = namespaces.open_current()
+
+    def close(self) -> None:
+        self._nft.close()
+        os.close(self._netns_fd)
+
+    @contextlib.contextmanager
+    def _entered(self) -> Iterator[Nftables]:
+        with closing_fd(namespaces.open_current()) as home, namespaces.entered(self._netns_fd, home):
+            try:
+                yield self._nft
+            finally:
+                self._nft.apply("flush ruleset")
+
+    def expected(self, policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
+        """Return the result of `read` if nothing is missing and nothing is stray."""
+        with self._entered() as nft:
             nft.apply(ruleset.base(policy))
             elements = "".join(ruleset.network_elements("add", rules, policy.families) for rules in networks)
             if elements:
                 nft.apply(elements)
             return read(nft, policy.families)
-        finally:
-            nft.close()
 
-
-def is_as_written(table: tuple[str, str], commands: str) -> bool:
-    """Return whether a table has all that some commands write, unchanged. Call it on the link thread.
-
-    Args:
-        table: Its family and name. If it is missing or cannot be compared, the result is False.
-        commands: The nft commands that create the whole table.
-    """
-    try:
-        with namespaces.scratch(), contextlib.closing(Nftables()) as nft:
+    def definitions(self, table: tuple[str, str], commands: str) -> set[str]:
+        """Return the chains, maps and sets that `commands` write into a table, given as family and name."""
+        with self._entered() as nft:
             with transport.open_socket(transport.ROUTE) as route:  # A chain of the routing mesh needs its device.
-                transport.transact(route, [links.new_bridge(MESH_LINK)])
+                if MESH_LINK not in dict(socket.if_nameindex()).values():
+                    transport.transact(route, [links.new_bridge(MESH_LINK)])
             nft.apply(commands)
-            written = nft.definitions(*table)
-        with contextlib.closing(Nftables()) as nft:
-            return written <= nft.definitions(*table)
-    except (DriverError, OSError):
-        return False
+            return nft.definitions(*table)
 
 
 def without_others(actual: Tables, engine_id: str, own_bridges: frozenset[str]) -> Tables:

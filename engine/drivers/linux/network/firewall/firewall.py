@@ -8,6 +8,7 @@ all published ports, like docker-proxy in moby.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -83,6 +84,15 @@ class Firewall(Protocol):
         """Return the published ports, by DNAT or at the containers' own addresses, without those of other engines."""
         ...
 
+    def is_as_written(self, table: tuple[str, str], commands: str) -> bool:
+        """Return whether a table has all that some commands write, unchanged.
+
+        Args:
+            table: Its family and name. If it is missing or cannot be compared, the result is False.
+            commands: The nft commands that create the whole table.
+        """
+        ...
+
     def inspect(self, networks: Sequence[BridgeRules], changing: Collection[str]) -> list[Difference]:
         """Return the differences from the state that `networks` require, except for published ports.
 
@@ -124,6 +134,7 @@ class NftablesFirewall:
         self._families = policy.families
         self._nft = Nftables()
         self._netfilter: socket.socket = transport.open_socket(transport.NETFILTER)
+        self._scratch: drift.Scratch | None = None
         self._expected: tuple[Sequence[BridgeRules], drift.Tables] | None = None
         self._added: dict[str, BridgeRules] = {}
         """The rules that `add_network` has written and `remove_network` has not removed, by bridge."""
@@ -133,8 +144,24 @@ class NftablesFirewall:
     def close(self) -> None:
         self._nft.close()
         self._netfilter.close()
+        if self._scratch is not None:
+            self._scratch.close()
+            self._scratch = None
+
+    def _open_scratch(self) -> drift.Scratch:
+        if self._scratch is None:
+            self._scratch = drift.Scratch()
+        return self._scratch
+
+    def is_as_written(self, table: tuple[str, str], commands: str) -> bool:
+        try:
+            return self._open_scratch().definitions(table, commands) <= self._nft.definitions(*table)
+        except (DriverError, OSError):
+            return False
 
     def prepare(self) -> None:
+        with contextlib.suppress(DriverError, OSError):  # It is opened early; see `Nftables`. Its users report errors.
+            self._open_scratch()
         self._were_tables_missing |= not self._has_tables()
         self._nft.apply(self._base())
 
@@ -314,7 +341,7 @@ class NftablesFirewall:
     def _expected_tables(self, networks: Sequence[BridgeRules]) -> drift.Tables:
         # Cached until the networks change, because checks are repeated.
         if self._expected is None or self._expected[0] != networks:
-            self._expected = (networks, drift.expected(self._policy, self._marked(networks)))
+            self._expected = (networks, self._open_scratch().expected(self._policy, self._marked(networks)))
         return self._expected[1]
 
     def repair(self, difference: Difference, networks: Sequence[BridgeRules], changing: Collection[str]) -> None:
@@ -365,6 +392,9 @@ class DisabledFirewall:
 
     def published(self) -> list[Publication]:
         return []
+
+    def is_as_written(self, table: tuple[str, str], commands: str) -> bool:
+        return False
 
     def inspect(self, networks: Sequence[BridgeRules], changing: Collection[str]) -> list[Difference]:
         return []

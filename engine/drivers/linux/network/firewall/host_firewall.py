@@ -48,6 +48,8 @@ class HostFirewall:
 
     def prepare(self) -> None:
         """Write the rules in iptables. A failure is left to `inspect`, because most hosts work without them."""
+        with _logged():
+            self._tables()  # The context is opened early; see `Nftables`.
         for program, table in self._iptables():
             with _logged():
                 iptables.write(program, iptables.plan_installation(table))

@@ -20,16 +20,28 @@ _LIBRARIES = ("libnftables.so.1", "libnftables.so")
 _CHAIN = regexp.compile(r"(?ms)^\tchain (\S+) \{\n(.*?)^\t\}$")
 _DEFINITION = regexp.compile(r"(?ms)^\t(?:chain|set|map) \S+ \{\n.*?^\t\}$")
 _DYNAMIC_FLAG = regexp.compile(r"(?m)^\t\tflags .*dynamic")
+_FD_SETSIZE = 1024
 _OUTPUT_JSON = 1 << 4
 
 
 class Nftables:
-    """A libnftables context. Not thread-safe: used from one thread."""
+    """A libnftables context. Not thread-safe: used from one thread.
+
+    Create it when the process starts, and keep it. The library waits with select(2), and aborts the process if its
+    socket has a descriptor of 1024 or more, as it would in an engine with many ports or connections.
+
+    Raises:
+        DriverError: The library is not installed, or the process has too many open files.
+    """
 
     def __init__(self) -> None:
         self._library = _load()
         self._netfilter = transport.open_socket(transport.NETFILTER)
         self._context = self._library.nft_ctx_new(0)
+        with transport.open_socket(transport.NETFILTER) as probe:  # Descriptors are handed out from the lowest.
+            if probe.fileno() >= _FD_SETSIZE:
+                self.close()
+                raise DriverError("nft", "cannot connect to nftables with so many open files: restart the engine")
         self._library.nft_ctx_buffer_output(self._context)
         self._library.nft_ctx_buffer_error(self._context)
 

@@ -25,7 +25,6 @@ from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel, VirtualIPs
 from engine.drivers.interfaces.swarm import VipUpdate
 from engine.drivers.linux.network import marks, namespaces
-from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import MESH_LINK
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import conntrack, links, transport
@@ -158,16 +157,12 @@ class LinuxOverlays:
         problems: dict[str, str] = {}
         places = [port.place for port in path.mesh.ports] if path.mesh else []
         everything = [*places, *(tunnel.network_id for tunnel in path.tunnels)]
-        with (
-            _collect_problems(problems, everything, "protect the overlay networks"),
-            contextlib.closing(Nftables()) as nft,
-        ):
-            self._rules = {table: self._rules.get(table, "") for table in nft.tables()}
+        with _collect_problems(problems, everything, "protect the overlay networks"):
+            self._rules = {table: self._rules.get(table, "") for table in self._kernel.open_nft().tables()}
             by_link = links.all_addresses(self._kernel.route).values()
             self._addresses = {address for addresses in by_link for address, _ in addresses}
             self._reconcile_links(self._required_links(path))
             self._write(
-                nft,
                 ("inet", rules.GUARD_TABLE),
                 rules.guard_rules(path, behind_nat=path.own.address not in self._addresses),
             )
@@ -175,14 +170,14 @@ class LinuxOverlays:
             self._connect_tunnels(path, problems)
             with _collect_problems(problems, places, "set up the routing mesh"):
                 ports = self._bind(path.mesh.ports if path.mesh else (), problems)
-                self._connect_mesh(nft, path)
-                self._publish(nft, replace(path, mesh=path.mesh and replace(path.mesh, ports=ports)))
+                self._connect_mesh(path)
+                self._publish(replace(path, mesh=path.mesh and replace(path.mesh, ports=ports)))
         return problems
 
-    def _write(self, nft: Nftables, table: tuple[str, str], text: str) -> None:
+    def _write(self, table: tuple[str, str], text: str) -> None:
         """Leaves a table alone if it has these rules, or if it is absent and the text only removes it."""
         if self._rules.get(table) != text and (table in self._rules or "{" in text):
-            nft.apply(text)
+            self._kernel.open_nft().apply(text)
             self._rules[table] = text
         if "{" in text:
             self._kernel.swarm_tables[table] = text
@@ -262,12 +257,12 @@ class LinuxOverlays:
                     {inner: (mac, _outer_address(peer, tunnel)) for inner, (mac, peer) in tunnel.remotes.items()}
                 )
 
-    def _connect_mesh(self, nft: Nftables, path: DataPath) -> None:
+    def _connect_mesh(self, path: DataPath) -> None:
         link = self._links.get(MESH_LINK)
         route = self._kernel.route
         table = ("netdev", rules.MESH_TABLE)
         if link is None or path.mesh is None:
-            self._write(nft, table, rules.return_rules(()))
+            self._write(table, rules.return_rules(()))
             return
         if link.ensure():
             self._rules.pop(table, None)  # Its hook went with the earlier device.
@@ -278,7 +273,7 @@ class LinuxOverlays:
             route, [route_request(path.mesh.subnet, links.index_of(route, path.mesh.bridge), RETURN_TABLE)]
         )
         self._route_to_nodes(link, IPV4, {peer.number: _outer_address(peer, path.mesh) for peer in path.peers})
-        self._write(nft, table, rules.return_rules(path.peers))
+        self._write(table, rules.return_rules(path.peers))
 
     def _route_to_nodes(self, link: VxlanLink, family: Family, nodes: Mapping[int, str]) -> None:
         """Route to the other nodes. `nodes` has their outer addresses by number; "" if the other family has set it."""
@@ -311,19 +306,19 @@ class LinuxOverlays:
             and (options.forwarding or mesh_ipv6.is_forwarded())
         ):
             ports = tuple(port for port in mesh.ipv6_ports if port.place not in problems)
-            with _collect_problems(problems, (), "route IPv6 in the mesh"), contextlib.closing(Nftables()) as nft:
+            with _collect_problems(problems, (), "route IPv6 in the mesh"):
                 if ports:
                     self._kernel.enable_ipv6_forwarding()
                 self._write(
-                    nft, table, rules.ipv6_mesh_rules(replace(path, mesh=replace(mesh, ipv6_ports=ports)), bound_ports)
+                    table, rules.ipv6_mesh_rules(replace(path, mesh=replace(mesh, ipv6_ports=ports)), bound_ports)
                 )
                 self._connect_ipv6(mesh, path.peers)
                 self._move_flows(IPV6, ports, path.own)
                 self._has_ipv6 = True
         if not self._has_ipv6 and (table in self._rules or self._opened_bridge):
-            with _collect_problems(problems, (), "remove IPv6 from the mesh"), contextlib.closing(Nftables()) as nft:
+            with _collect_problems(problems, (), "remove IPv6 from the mesh"):
                 self._disconnect_ipv6(mesh)
-                self._write(nft, table, rules.ipv6_mesh_rules(DataPath(), ()))
+                self._write(table, rules.ipv6_mesh_rules(DataPath(), ()))
                 self._move_flows(IPV6, (), path.own)
 
     def _connect_ipv6(self, mesh: Mesh, peers: Sequence[DataPeer]) -> None:
@@ -360,9 +355,9 @@ class LinuxOverlays:
                 self._bound[port.place] = _bound(port, IPV4)
         return tuple(port for port in ports if port.place not in problems)
 
-    def _publish(self, nft: Nftables, path: DataPath) -> None:
+    def _publish(self, path: DataPath) -> None:
         ports = path.mesh.ports if path.mesh else ()
-        self._write_mesh(nft, path)
+        self._write_mesh(path)
         # With br_netfilter a container's connection to a published port stays on the gateway bridge, whose ports are
         # isolated. The forward chain then sees all of the bridge's packets, and lets only such connections pass.
         veths = {veth_name(endpoint.endpoint_id) for port in ports for endpoint, _ in port.local}
@@ -372,14 +367,14 @@ class LinuxOverlays:
             self._hairpins = veths
         self._move_flows(IPV4, ports, path.own)
 
-    def _write_mesh(self, nft: Nftables, path: DataPath) -> None:
+    def _write_mesh(self, path: DataPath) -> None:
         """Without a firewall, 127.0.0.1 is routed to the gateway bridge only while the mesh's rules protect it."""
         has_firewall = self._kernel.options.firewall
         if path.mesh is None and self._loopback_switch:
             with contextlib.suppress(FileNotFoundError):
                 namespaces.ensure_sysctls({self._loopback_switch: "0"})
             self._loopback_switch = ""
-        self._write(nft, ("ip", rules.MESH_TABLE), rules.mesh_rules(path, has_firewall=has_firewall))
+        self._write(("ip", rules.MESH_TABLE), rules.mesh_rules(path, has_firewall=has_firewall))
         if path.mesh is not None and not has_firewall:
             self._loopback_switch = f"net.ipv4.conf.{path.mesh.bridge.replace('.', '/')}.route_localnet"
             namespaces.ensure_sysctls({self._loopback_switch: "1"})
