@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from engine.drivers.linux.storage.builder import build_trees
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tree import packets
@@ -98,6 +99,20 @@ async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tm
 async def test_a_hard_link_may_arrive_before_the_contents_of_its_file(trees: LinuxBuildTrees) -> None:
     await trees.synchronize(PART, None, Sender(context(entry("a"), entry("b", link="a"))))
     assert await trees.read((PART,), ["b"]) == {"b": b"text"}
+
+
+async def test_the_size_of_a_context_is_known_without_reading_its_directories(
+    trees: LinuxBuildTrees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def measure_nothing(_workers: object, directories: dict[str, str]) -> dict[str, int]:
+        assert not directories
+        return {}
+
+    monkeypatch.setattr(build_trees, "tree_sizes", measure_nothing)
+    unchanged = [entry("a", size=4), entry("b", link="a", size=4), entry("c", LINK, "abc")]
+    await trees.synchronize(PART, None, Sender(context(*unchanged)))
+    await trees.synchronize(NEXT, PART, Sender(context(entry("0", size=4), *unchanged)))
+    assert await trees.usages([PART, NEXT]) == {PART: 7, NEXT: 11}
 
 
 async def test_a_context_counts_as_unchanged_only_if_its_file_list_is_the_same(trees: LinuxBuildTrees) -> None:

@@ -90,6 +90,8 @@ from engine.lib.rpc.proto import llb_pb2
 
 T = TypeVar("T")
 _LAYER, _RECEIVED, _NAME = "layer.json", "received", "name"
+_RECEIVED_SIZE = "received-size"
+"""A file beside the `diff` of a build context, with the size of its files in bytes."""
 
 
 class LinuxBuildTrees:
@@ -296,6 +298,8 @@ class LinuxBuildTrees:
                 fields["previous_listing"] = Bind(f"{previous_directory}/{_RECEIVED}")
             outcome = await exchange(self._workers, RECEIVE_FILES(**fields), peer, progress)
             with as_driver_error("receive files"):
+                if not outcome["unchanged"]:
+                    _write_metadata(f"{directory}/{_RECEIVED_SIZE}", b"%d" % outcome["total"])
                 # A listing was written although nothing has changed: only the times of directories differ.
                 if previous_directory and outcome["unchanged"] and os.path.getsize(listing.source):
                     await on_disk(os.replace, listing.source, f"{previous_directory}/{_RECEIVED}")
@@ -523,12 +527,23 @@ class LinuxBuildTrees:
         return tuple(sorted(name for name in names if len(name) == 64))
 
     async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
-        # An imported snapshot counts with the size of its files even while it is packed, as an image does.
-        imported = {snapshot: origin.size for snapshot in snapshots if (origin := self._packed.origin(snapshot))}
+        known = await trio.to_thread.run_sync(self._recorded_sizes, snapshots, limiter=self._limiter)
         others = {
-            snapshot: f"{self._layout.snapshot(snapshot)}/diff" for snapshot in snapshots if snapshot not in imported
+            snapshot: f"{self._layout.snapshot(snapshot)}/diff" for snapshot in snapshots if snapshot not in known
         }
-        return {**imported, **await tree_sizes(self._workers, others)}
+        return {**known, **await tree_sizes(self._workers, others)}
+
+    def _recorded_sizes(self, snapshots: Sequence[SnapshotID]) -> dict[SnapshotID, int]:
+        sizes = {}
+        for snapshot in snapshots:
+            # An imported snapshot counts with the size of its files even while it is packed, as an image does.
+            if origin := self._packed.origin(snapshot):
+                sizes[snapshot] = origin.size
+                continue
+            for name in (_RECEIVED_SIZE, EXACT_SIZE):
+                with contextlib.suppress(OSError, ValueError):  # A power cut can leave the file empty.
+                    sizes[snapshot] = int(_read_metadata(f"{self._layout.snapshot(snapshot)}/{name}"))
+        return sizes
 
     async def recover(self) -> tuple[SnapshotID, ...]:
         with as_driver_error("recover builds"):

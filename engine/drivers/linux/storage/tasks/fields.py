@@ -230,6 +230,7 @@ class Transfer(TypedDict):
 
     Attributes:
         size: The number of bytes transferred.
+        total: The size of all files in bytes, with the unchanged ones. Absent if the listing is the previous one.
         unchanged: Everything is as in the previous transfer, and nothing was created.
         changed: The number of files that differ.
         names: The paths of the first few of them.
@@ -237,6 +238,7 @@ class Transfer(TypedDict):
     """
 
     size: int
+    total: NotRequired[int]
     unchanged: bool
     changed: int
     names: list[str]

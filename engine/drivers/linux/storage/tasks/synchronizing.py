@@ -104,7 +104,7 @@ class _Receiver:
         self._open: dict[int, _File] = {}
         self._directories = Table()
         self._is_listed = self._is_complete = False
-        self._size = self._unreported = 0
+        self._size = self._total = self._unreported = 0
         self._parent = ParentDirectory(self._tree)
         self._previous_parent = ParentDirectory(self._previous) if self._previous else None
 
@@ -117,7 +117,13 @@ class _Receiver:
         for directory in (self._parent, self._previous_parent, self._tree, self._previous):
             if directory is not None:
                 directory.close()
-        return {"size": self._size, "unchanged": not self._differs, "changed": self._changed, "names": self._names}
+        return {
+            "size": self._size,
+            "total": self._total,
+            "unchanged": not self._differs,
+            "changed": self._changed,
+            "names": self._names,
+        }
 
     def _with_replies(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         """Send replies before waiting for a chunk. They are gathered while the client has enough to do."""
@@ -170,7 +176,10 @@ class _Receiver:
         entry.path = _checked(entry.path)
         if entry.xattrs:
             entry.xattrs = {name: value for name, value in entry.xattrs.items() if _is_kept(name)}
+        if stat.S_ISLNK(entry.mode):
+            self._total += len(entry.link)
         if self._is_unchanged(entry):
+            self._total += entry.size if stat.S_ISREG(entry.mode) else 0
             if self._differs:
                 self._link(entry, number)
             else:
@@ -282,6 +291,7 @@ class _Receiver:
 
     def _add_progress(self, size: int) -> None:
         self._size += size
+        self._total += size
         self._unreported += size
         if self._unreported >= _REPORT_BYTES:
             report(progress=self._unreported)
