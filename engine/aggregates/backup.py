@@ -14,6 +14,9 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event
 from engine.lib.errors import Reason, Rejected
 
+MountPoints = Mapping[str, tuple[str, ...]]
+"""The host's mount points at, above or below each saved folder, such as `{"/mnt/disk/photos": ("/mnt/disk",)}`."""
+
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What an unfinished restore has written, and may therefore write again.
@@ -48,6 +51,7 @@ class EndBackup(BackupCommand, frozen=True, kw_only=True):
     at: int
     backup_id: str = ""
     failure: str = ""
+    mount_points: MountPoints = msgspec.field(default_factory=dict)
 
 
 class BeginRestore(BackupCommand, frozen=True, kw_only=True):
@@ -78,11 +82,16 @@ class BackupsWatched(Event, frozen=True, kw_only=True):
 
 
 class BackupSucceeded(Event, frozen=True, kw_only=True):
-    """All parts of a backup are in the repository. The id is restic's for the last one."""
+    """All parts of a backup are in the repository. The id is restic's for the last one.
+
+    Attributes:
+        mount_points: The host's mount points at, above or below each saved folder. If one is gone, backups fail.
+    """
 
     NAME: ClassVar[str] = "backup.succeeded"
     at: int
     backup_id: str
+    mount_points: MountPoints = msgspec.field(default_factory=dict)
 
 
 class BackupFailed(Event, frozen=True, kw_only=True):
@@ -125,6 +134,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     watched_since: int = 0
     succeeded_at: int = 0
     backup_id: str = ""
+    mount_points: MountPoints = msgspec.field(default_factory=dict)
     failed_at: int = 0
     failure: str = ""
     restore: Restore | None = None
@@ -142,7 +152,8 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
         case BackupsWatched():
             return replace(state, every_ns=event.every_ns, watched_since=event.at)
         case BackupSucceeded():
-            return replace(state, succeeded_at=event.at, backup_id=event.backup_id, failed_at=0, failure="")
+            succeeded = replace(state, succeeded_at=event.at, backup_id=event.backup_id)
+            return replace(succeeded, mount_points=event.mount_points, failed_at=0, failure="")
         case BackupFailed():
             return replace(state, failed_at=event.at, failure=event.failure)
         case RestoreProgressed():
@@ -163,7 +174,7 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
         case EndBackup():
             if command.failure:
                 return (BackupFailed(at=command.at, failure=command.failure),)
-            return (BackupSucceeded(at=command.at, backup_id=command.backup_id),)
+            return (BackupSucceeded(at=command.at, backup_id=command.backup_id, mount_points=command.mount_points),)
         case BeginRestore():
             is_repeated = state.restore is not None and state.restore.key == command.restore_key
             restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)

@@ -81,6 +81,10 @@ class SnapshotReader(Protocol):
         """Return what a normalized path of the host leads to."""
         ...
 
+    async def mount_points_of(self, folder: str) -> Sequence[str]:
+        """Return the host's mount points that are at, above or below a folder, except `/`."""
+        ...
+
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         """Measure volumes and folders, each without the given paths in it. One that cannot be read is omitted."""
         ...

@@ -84,7 +84,7 @@ class ProjectSnapshots:
             else:
                 continue
             remedy = f"mount its disk or move it back; if the change was meant, accept it with {RECREATE}"
-            raise Rejected(Reason.CONFLICT, f"the folder {folder.name} of {state.name} {problem}: {remedy}")
+            raise Rejected(Reason.CONFLICT, f"the path {folder.name} of {state.name} {problem}: {remedy}")
 
     async def take(
         self, inventory: Inventory, name: str, terms: SnapshotTerms, progress: Progress, cause: Cause

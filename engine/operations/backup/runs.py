@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 import trio
 
-from engine.aggregates.backup import EndBackup, WatchBackups, unfinished_restore
+from engine.aggregates.backup import EndBackup, MountPoints, WatchBackups, unfinished_restore
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within
@@ -99,6 +99,7 @@ class _Run:
 
     Attributes:
         report: How it ends.
+        mount_points: The mount points of the folders that it saves.
         scope: Cancelled when the client has given that report.
         copied: Set when the client has copied the single files.
         ended: Set when the snapshot is removed and the end is recorded.
@@ -106,6 +107,7 @@ class _Run:
 
     run_id: str
     report: BackupReport = BackupReport(failure="`docker backup` was interrupted")  # noqa: RUF009 - it is frozen
+    mount_points: MountPoints = dataclasses.field(default_factory=dict)
     scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
     copied: trio.Event = dataclasses.field(default_factory=trio.Event)
     ended: trio.Event = dataclasses.field(default_factory=trio.Event)
@@ -160,7 +162,7 @@ class BackupRuns:
         elif not (
             report.run and report.failure and (state := self._store.views.backups.get(project)) and state.failure
         ):
-            await self._record(project, report, cause)
+            await self._record(project, report, self._last_mount_points(project), cause)
 
     async def kinds(self, paths: Sequence[str]) -> dict[str, str]:
         """Return what each path of the host is: `folder`, `file`, `system` or `missing`.
@@ -179,14 +181,20 @@ class BackupRuns:
             with trio.move_on_after(REMOVAL_S), suppress(Rejected, DriverError):  # They expire in any case.
                 await self._remove_snapshots(project, cause)
             with suppress(DriverError):  # It is recorded as soon as the log can be written.
-                await self._record(project, run.report, cause)
+                await self._record(project, run.report, run.mount_points, cause)
         finally:
             del self._runs[project]
             run.ended.set()
 
-    async def _record(self, project: str, report: BackupReport, cause: Cause) -> None:
+    async def _record(self, project: str, report: BackupReport, mount_points: MountPoints, cause: Cause) -> None:
         failure = printable(without_credentials(report.failure[:FAILURE_LENGTH_MAX])).rstrip(".")
-        end = EndBackup(project=project, at=self._store.clock.now_ns(), backup_id=report.backup_id, failure=failure)
+        end = EndBackup(
+            project=project,
+            at=self._store.clock.now_ns(),
+            backup_id=report.backup_id,
+            failure=failure,
+            mount_points=mount_points,
+        )
         await self._store.record_outcome(end, cause=cause)
 
     async def _remove_snapshots(self, project: str, cause: Cause) -> None:
@@ -219,6 +227,7 @@ class BackupRuns:
         inventory = await self.projects.inventory(project, request.services, request.files)
         _check_coverage(inventory)
         sources = await self._sources(inventory, request.excluded)
+        run.mount_points = await self._checked_mount_points(project, sources, request.excluded)
         await emit({"Sources": sources})
         if not sources.data:
             return ""
@@ -228,6 +237,28 @@ class BackupRuns:
         await emit({"Status": f"Taking a snapshot of {project}."})
         await self.projects.take(inventory, name, SnapshotTerms(KEEP_NS, during_pause=during_pause), Progress(), cause)
         return name
+
+    def _last_mount_points(self, project: str) -> MountPoints:
+        state = self._store.views.backups.get(project)
+        return state.mount_points if state else {}
+
+    async def _checked_mount_points(self, project: str, sources: Sources, excluded: Sequence[str]) -> MountPoints:
+        """Return the mount points of the folders to save. Raises Rejected if one from the last backup is gone.
+
+        Containers start on the empty folder below a missing disk, so nothing else shows that their files are absent.
+        """
+        present = {}
+        for folder in (name for name in (*sources.data, *sources.left_out) if name.startswith("/")):
+            present[folder] = tuple(await self._files.mount_points_of(folder))
+            for point in self._last_mount_points(project).get(folder, ()):
+                is_excluded = any(
+                    is_within(Folder(point), Folder(path)) for path in excluded if path.startswith(f"{folder}/")
+                )
+                if point not in present[folder] and not is_excluded:
+                    problem = f"the last backup had files of {folder} from a disk at {point}, which is not mounted now"
+                    remedy = f"if the disk is gone for good, run `docker backup reset {project}`"
+                    raise Rejected(Reason.CONFLICT, f"{problem}: mount it and restart the containers; {remedy}")
+        return present
 
     async def _sources(self, inventory: Inventory, excluded: Sequence[str]) -> Sources:
         mounts = inventory.mounts

@@ -116,6 +116,23 @@ def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
         assert server.conditions() == {} and server.engine.json("/snapshots") == []
 
 
+@pytest.mark.parametrize("disk", ["disk", "disk/media/films", "shop/data"])
+def test_a_backup_fails_if_a_disk_of_the_last_one_was_missing_at_the_start(tmp_path: Path, disk: str) -> None:
+    with running_server(tmp_path) as server:
+        server.run(f"restic init; mkdir -p disk/media {disk} contents; echo film > contents/film")
+        mount = f"mount --bind contents {disk}"
+        try:
+            server.run(f"{mount}; mkdir -p disk/media")
+            server.deploy("shop", MEDIA)
+            server.run(f"cd shop; docker backup; docker compose stop; umount ../{disk}; docker compose start")
+            assert f"a disk at {tmp_path}/{disk}, which is not mounted" in server.run("cd shop; docker backup", 1)
+            assert "not mounted" in server.conditions()["shop"] and count_backups(server, "shop") == 1
+            server.run(f"{mount}; cd shop; docker compose restart; docker backup")
+            server.run(f"cd shop; docker compose stop; umount ../{disk}; docker backup reset shop; docker backup")
+        finally:
+            server.run(f"umount {disk} || true")
+
+
 def test_data_without_a_snapshot_fails_the_backup_with_the_remedy_of_an_upgrade(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init")

@@ -77,6 +77,9 @@ class SimulatedSnapshotFiles(Part):
             return PathKind.FILE
         return PathKind.FOLDER if self.machine.folder_identities.get(path, "1") else PathKind.MISSING
 
+    async def mount_points_of(self, folder: str) -> Sequence[str]:
+        return ()
+
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         sizes = {data: self.machine.file_bytes.get(data.name, 0) for data in sources}
         return await self.perform("measure data", lambda: {data: CopySize(size, size) for data, size in sizes.items()})

@@ -27,7 +27,7 @@ import trio
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Data, Folder
+from engine.aggregates.values.volume.folders import Data, Folder, is_within
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
 from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
 from engine.drivers.linux import libc
@@ -114,6 +114,12 @@ class LinuxSnapshotFiles:
     async def kind_of(self, path: str) -> PathKind:
         with as_driver_error("cannot examine a bind"):
             return await user_paths.access(path, functools.partial(kind_of, path, self._roots))
+
+    async def mount_points_of(self, folder: str) -> Sequence[str]:
+        with as_driver_error("cannot examine a bind"):
+            real = Folder(await user_paths.access(folder, functools.partial(os.path.realpath, folder)))
+            points = map(Folder, sorted(set(user_paths.mount_points()) - {"/"}))
+        return [point.name for point in points if is_within(point, real) or is_within(real, point)]
 
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         paths = {data: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}
