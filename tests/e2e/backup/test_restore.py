@@ -13,6 +13,8 @@ import pytest
 from tests.support.backup.server import Server, running_server, service
 from tests.support.engine import COMMAND_S
 from tests.support.images import busybox_layer, image_of
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RESTORE = "docker backup restore shop"
@@ -69,6 +71,27 @@ def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("restic forget latest --path /shop.data.tar")
     assert "no longer has these parts of the backup: data.tar" in server.run(f"{RESTORE} --to other", 1)
     assert start(server, server.run(f"{RESTORE} --backup {older} --to other")) == ["1", "2", "3"]
+    assert "add `-p shop`" in server.run("cd other; docker backup", 1)
+    server.run("cd other; docker backup -p shop")
+    assert server.conditions() == {}
+
+
+@pytest.mark.parametrize("has_copy", [True, False], ids=["a copy of the image", "another image"])
+def test_the_data_comes_back_without_the_registry(tmp_path: Path, has_copy: bool) -> None:
+    with running_server(tmp_path) as server, standing_in(server.engine.name):
+        with running_registry(tmp_path / "hub") as registry:
+            registry.push("app", "latest", image_of(busybox_layer(), Cmd=["app"]))
+            image = f"{registry.address}/app"
+            server.deploy("shop", {"app": service(image=image, volumes=["./data:/data"])})
+        server.run(f"restic init; echo 1 > shop/data/rows; docker save -o copy {image}; cd shop; docker backup")
+        server.run("docker compose -p shop down --rmi all; docker undo --forget --all; mv shop lost")
+        assert "The files and the data are restored" in server.run(RESTORE, 1)
+        if has_copy:
+            server.run(f"docker load -i copy; {RESTORE} --backup latest")
+        else:
+            server.run(f"docker backup reset shop; docker tag busybox {image}")
+        server.run("cd shop; docker compose up -d --pull never")
+        assert server.run("docker exec shop-app-1 cat /data/rows") == "1\n"
 
 
 def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(server: Server, tmp_path: Path) -> None:

@@ -117,13 +117,18 @@ def describe_volumes(client: Client, model: Mapping[str, Any], saved: Collection
     }
 
 
-def pull(client: Client, image: Image) -> None:
-    """Pull an image by its digests, which moves no tag. Raises CommandError."""
+def pull(client: Client, image: Image) -> bool:
+    """Pull an image by its digests, which moves no tag. Return whether the project can use the image now.
+
+    A copy that was loaded is good enough, unless the project names the image by a digest.
+    """
     for digest in dict.fromkeys(name for name in (image.digest, *image.names) if "@" in name):
         if id_of_image(client, digest) != image.image_id:
             command = [*client.docker, "pull", "--quiet", f"--platform={image.platform}", "--", digest]
-            if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
-                raise CommandError(f"{digest} cannot be pulled. If its registry needs an account, use `docker login`.")
+            has_failed = subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode
+            if has_failed and (digest in image.names or not id_of_image(client, image.image_id)):
+                return False
+    return True
 
 
 def name_image(client: Client, image: Image) -> None:

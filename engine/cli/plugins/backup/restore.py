@@ -18,7 +18,7 @@ from functools import partial
 from typing import IO, Any
 
 from engine.cli.plugins.backup import objects
-from engine.cli.plugins.backup.index import DATA, FILES, IMAGES, Tree, decode_index, is_volume
+from engine.cli.plugins.backup.index import DATA, FILES, IMAGES, Image, Tree, decode_index, is_volume
 from engine.cli.plugins.backup.plan import RestorePlan, identity_of
 from engine.cli.plugins.backup.restic import Part, Restic
 from engine.cli.plugins.backup.single_files import CHUNK_BYTES
@@ -43,7 +43,8 @@ class Restore:
         stored = self._restic.parts()
         listing = f"`restic snapshots --path {self._restic.index_path}` lists the backups"
         indexes = [part for part in stored if list(part.paths) == [self._restic.index_path]]
-        if not (chosen := [part for part in indexes if part.ids[0].startswith(arguments.backup)]):
+        wanted = "" if arguments.backup == "latest" else arguments.backup
+        if not (chosen := [part for part in indexes if part.ids[0].startswith(wanted)]):
             raise CommandError(f"The repository has no such backup of {self._project}; {listing}.")
         self._backup = chosen[-1]
         with self._restic.reading(self._backup, self._restic.index_path) as file:
@@ -105,7 +106,6 @@ class Restore:
     def _write(self) -> None:
         index = self._index
         plan = self._plan
-        self._restore_images()
         for kind, settings in (("networks", index.networks), ("volumes", index.volumes)):
             for name in plan.missing(kind, settings):
                 self._client.post_json(f"/{kind}/create", {**settings[name], "Name": name})
@@ -118,8 +118,10 @@ class Restore:
         if files := {source: plan.places[source] for source in index.files if plan.places[source]}:
             with self._restic.reading(self._archives[FILES], self._restic.path_of(FILES)) as archive:
                 unpack_files(archive, files, index.files)
-        self._create_placeholders()
         os.sync()
+        # The images are last, so that a registry that has gone does not keep the data from its owner.
+        self._restore_images()
+        self._create_placeholders()
 
     def _claim(self, folders: Sequence[str]) -> None:
         """Create folders, and let the engine record that they are this restore's."""
@@ -141,9 +143,24 @@ class Restore:
                     if "error" in message:
                         raise CommandError(f"The images cannot be loaded: {message['error']}")
         for image in self._index.images:
-            if image.digest:
-                objects.pull(client, image)
+            if image.digest and not objects.pull(client, image):
+                raise CommandError(self._without_image(image))
             objects.name_image(client, image)
+
+    def _without_image(self, image: Image) -> str:
+        lines = [
+            f"The files and the data are restored, but the image {image.digest} cannot be pulled.",
+            "Use `docker login` if its registry needs an account, or load a copy of it. Then repeat this command.",
+            f"To go on with another image instead, run `docker backup reset {self._project}`.",
+        ]
+        anonymous = [
+            f"{name} at {path} in {container.service}"
+            for container in self._index.containers
+            for path, name in container.anonymous.items()
+        ]
+        if anonymous:
+            lines.append(f"Compose then finds these volumes only if its file names them: {', '.join(anonymous)}.")
+        return "\n".join(lines)
 
     def _import_data(self) -> None:
         plan = self._plan

@@ -23,7 +23,7 @@ from engine.cli.plugins.backup.single_files import CHUNK_BYTES, write_archive
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError, Query
 from engine.cli.plugins.compose import Compose
 from engine.cli.plugins.output import print_warnings, say
-from engine.cli.plugins.projects import first_containers
+from engine.cli.plugins.projects import first_containers, projects_in_folder
 from engine.lib.gocompat.units import human_size
 
 
@@ -40,6 +40,9 @@ class Backup:
         self._compose = Compose(client, arguments)
         self._model = self._compose.model()
         self.project: str = self._model["name"]
+        deployed = () if arguments.project_name else projects_in_folder(client, arguments)
+        if deployed and not first_containers(client, self.project):
+            raise CommandError(f"The project in this folder has the name {deployed[0]}: add `-p {deployed[0]}`.")
         self.run_id = ""
         self._restic = Restic(self.project)
         self._digests: dict[str, str] | None = None
