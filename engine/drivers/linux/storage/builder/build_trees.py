@@ -299,7 +299,7 @@ class LinuxBuildTrees:
             outcome = await exchange(self._workers, RECEIVE_FILES(**fields), peer, progress)
             with as_driver_error("receive files"):
                 if not outcome["unchanged"]:
-                    _write_metadata(f"{directory}/{_RECEIVED_SIZE}", b"%d" % outcome["total"])
+                    await on_disk(_write_metadata, f"{directory}/{_RECEIVED_SIZE}", b"%d" % outcome["total"])
                 # A listing was written although nothing has changed: only the times of directories differ.
                 if previous_directory and outcome["unchanged"] and os.path.getsize(listing.source):
                     await on_disk(os.replace, listing.source, f"{previous_directory}/{_RECEIVED}")
