@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from engine.aggregates.image.image import FAILED_STEP, ImageState, ImageStatus
-from engine.aggregates.kept import ObjectKind
-from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.kept import KeptState, ObjectKind
+from engine.aggregates.values.ids import ContainerID, ImageID
 from engine.config.disk import limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles
-from engine.planning.claims import Claims, Deleter
+from engine.planning.claims import Claim, Claims, Deleter
 from engine.planning.image.sizes import freed_sizes
 from engine.planning.undo.limits import HEADROOM, sizes_of
 from engine.planning.upgrade import targets
@@ -103,6 +103,30 @@ def images_of_build_cache(views: Views) -> list[ImageState]:
 def counted_as_build_cache(views: Views) -> list[ImageState]:
     """Return the images whose bytes are those of the build cache. One that a container uses counts as an image."""
     return [state for state in images_of_build_cache(views) if not views.containers.using_image(state.image_id)]
+
+
+def holders_of_cached_images(
+    views: Views, claims: Claims, records: Sequence[KeptState], needed_bytes: int
+) -> list[KeptState]:
+    """Return removed containers that undo should give up, so that enough images of the build cache can be deleted.
+
+    Each `compose up --build` removes a container. It takes little space itself, but keeps the replaced image.
+    Only `records` may be given up, so an image that anything else needs is ignored. The oldest removals come first.
+    """
+    allowed = {record.kept_id for record in records}
+    holders: dict[str, list[KeptState]] = {}
+    for record in views.kept.listed():
+        if record.is_intact and (created := record.removed.container) is not None:
+            holders.setdefault(created.image_id, []).append(record)
+    cached = {state.image_id: state for state in images_of_build_cache(views)}
+    images = [
+        cached[ImageID(image_id)]
+        for image_id, of_image in holders.items()
+        if image_id in cached
+        and all(record.kept_id in allowed for record in of_image)
+        and set(claims.of((ObjectKind.IMAGE, image_id))) == {Claim.UNDO}
+    ]
+    return [record for state, _ in images_to_collect(views, images, needed_bytes) for record in holders[state.image_id]]
 
 
 def images_to_collect(

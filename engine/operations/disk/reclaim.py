@@ -12,7 +12,7 @@ import trio
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus, RemoveImage
-from engine.aggregates.kept import DiscardKept, ObjectKind
+from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
 from engine.aggregates.system.disk import REACTOR, DiscardOutput, FreeingStep, ReportFreed
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.protection import is_protected
@@ -184,22 +184,37 @@ class SpaceReclaimer:
 
     async def _discard_kept(self, needed_bytes: int, _cause: Cause, *, only_replaceable: bool) -> Freed:
         views = self._store.views
-        disks = await self._kept_files.disks()
-        records = limits.on_file_system(self._store.claims.discardable(Deleter.UNDO_SPACE), disks, "")
+        records = await self._discardable()
         sizes = limits.sizes_of(views.kept.listed(), views.images)
         candidates = [
             record for record in limits.eviction_order(records) if limits.is_replaceable(record) or not only_replaceable
         ]
-        chosen = limits.freeing(candidates, sizes, needed_bytes)
-        if chosen:
-            reason = f"less than {self._config.keep_free} of the disk was free"
-            await self._kept_files.discard_files(
-                [DiscardKept(kept_id=record.kept_id, reason=reason) for record in chosen]
-            )
+        # The next step deletes the images of these containers, which may make further losses unnecessary.
+        holders = plans.holders_of_cached_images(views, self._store.claims, candidates, needed_bytes)
+        chosen = holders or limits.freeing(candidates, sizes, needed_bytes)
+        await self._discard(chosen)
         return Freed(len(chosen), sum(sizes.get(record.kept_id, 0) for record in chosen))
 
+    async def _discardable(self) -> list[KeptState]:
+        """Return the records of undo whose files are on the disk of the data root, and may be deleted for space."""
+        disks = await self._kept_files.disks()
+        return limits.on_file_system(self._store.claims.discardable(Deleter.UNDO_SPACE), disks, "")
+
+    async def _discard(self, records: Sequence[KeptState]) -> None:
+        if records:
+            reason = f"less than {self._config.keep_free} of the disk was free"
+            await self._kept_files.discard_files(
+                [DiscardKept(kept_id=record.kept_id, reason=reason) for record in records]
+            )
+
     async def _prune_build_cache(self, needed_bytes: int, cause: Cause) -> Freed:
+        """Delete build cache. If none is unused, give up removed containers without files of their own to get some."""
         sizes = await self._builds.free_space(needed_bytes, cause)
+        if not sizes:
+            empty = [record for record in await self._discardable() if record.is_empty]
+            if holders := plans.holders_of_cached_images(self._store.views, self._store.claims, empty, needed_bytes):
+                await self._discard(holders)
+                sizes = await self._builds.free_space(needed_bytes, cause)
         return Freed(len(sizes), sum(sizes))
 
     async def _discard_rotated_output(self, needed_bytes: int, cause: Cause) -> Freed:
