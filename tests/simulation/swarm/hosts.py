@@ -267,7 +267,6 @@ def _shared_app() -> EngineApp:
             current("checkpoints"),
             current("refusals"),
             settings,
-            nursery,
         ),
         diagnosis.blueprint(current("store"), settings, current("conditions")),
     ):
