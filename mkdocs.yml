@@ -104,6 +104,7 @@ nav:
       - reference/supported.md
       - reference/known-issues.md
       - reference/advisories.md
+      - reference/older-versions.md
       - reference/stability.md
       - reference/events.md
       - reference/actions.md
