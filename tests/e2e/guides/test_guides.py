@@ -83,6 +83,8 @@ def test_a_compose_project_moves_from_docker(tmp_path: Path) -> None:
 def test_investigate(own_engine: Engine, tmp_path: Path) -> None:
     with Guide("guides/investigate.md", tmp_path) as guide:
         guide.run(own_engine)
+    with Guide("reference/diagnosis.md", tmp_path) as reference:
+        reference.run(own_engine)
 
 
 def test_resource_usage(engine: Engine, tmp_path: Path) -> None:
@@ -121,13 +123,15 @@ def test_a_backup_is_restored_on_another_host(tmp_path: Path) -> None:
                 lost.cli("rm", name)
                 lost.cli("volume", "rm", name)
             lost.post("/undo/restore?name=restored&type=container")
-            guide.run(lost, "The example", "Back up the whole host")
+            guide.run(lost, "Back up the whole host")
             with tarfile.open(tmp_path / "ishmael.tar") as archive:
                 names = {os.path.basename(name) for name in archive.getnames()}
             assert names & {"in-removed", "of-removed", "in-restored", "of-restored"} == {"in-restored", "of-restored"}
             lost.wait_for(lambda: lost.out("ps", "--format", "{{.Names}}") == "shop")
         with contextlib.closing(Engine()) as new:
             new.start()
+            guide.run(new, "Restore the whole host")
+            guide.run(new, "Back up one volume")
             guide.run(new)
 
 
