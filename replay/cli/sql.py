@@ -1,4 +1,4 @@
-"""The command `sql`: one query on the tables of docs/guides/auditing.md."""
+"""The command `sql`: one query on the tables of docs/reference/auditing.md."""
 
 from __future__ import annotations
 

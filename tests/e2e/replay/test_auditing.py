@@ -1,4 +1,4 @@
-"""The queries of docs/guides/auditing.md run on a real engine."""
+"""The queries of docs/guides/auditing.md and docs/reference/auditing.md run on a real engine."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import Engine
+from tests.support.guides import DOCS
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
-GUIDE = Path(__file__).parents[3] / "docs/guides/auditing.md"
+PAGES = (DOCS / "guides/auditing.md", DOCS / "reference/auditing.md")
 
 
 def query(engine: Engine, statement: str) -> list[dict[str, object]]:
@@ -31,7 +32,7 @@ def test_every_query_of_the_guide_finds_rows(engine: Engine, tmp_path: Path) -> 
     engine.cli("service", "create", "-d", "--no-resolve-image", "--restart-condition", "none", "busybox", "false")
     engine.wait_for(lambda: query(engine, "select 1 from tasks where state = 'failed'"))
 
-    statements = re.findall(r"(?s)```sql\n(.*?)```", GUIDE.read_text())
+    statements = re.findall(r"(?s)```sql\n(.*?)```", "".join(page.read_text() for page in PAGES))
     assert statements
     for statement in statements:
         assert query(engine, statement), statement

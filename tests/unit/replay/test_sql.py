@@ -19,7 +19,7 @@ from replay.sql.schema import ROW_TYPES, SEARCHABLE_COLUMNS
 from tests.support.models import story
 from tests.unit.replay.conftest import Replay
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/auditing.md"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/auditing.md"
 
 
 def test_containers_have_their_latest_status_and_their_requests(replay: Replay) -> None:
@@ -150,8 +150,8 @@ def test_the_file_stays_empty_until_all_tables_are_complete(
     assert (replay.code, sizes) == (0, [0])
 
 
-def test_the_guide_lists_every_column() -> None:
-    section = GUIDE.read_text().partition("### Tables")[2]
+def test_the_reference_lists_every_column() -> None:
+    section = REFERENCE.read_text().partition("## Tables")[2]
     table_rows = [re.findall(r"`(\w+)`", line) for line in section.splitlines() if line.startswith("| `")]
     documented = {name: tuple(columns) for name, *columns in table_rows}
     assert documented == {name: row_type.__struct_fields__ for name, row_type in ROW_TYPES.items()}
