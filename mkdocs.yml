@@ -98,7 +98,23 @@ nav:
       - reference/replay.md
       - reference/config.md
       - reference/upgrades.md
-      - reference/backups.md
+      - reference/undo.md
+      - reference/log-backups.md
+      - reference/log-drivers.md
+      - reference/diagnosis.md
+      - reference/console.md
+      - reference/resource-usage.md
+      - reference/auditing.md
+      - reference/devices.md
+      - reference/plugins.md
+      - reference/untrusted-code.md
+      - reference/sandboxes.md
+      - reference/egress.md
+      - reference/ids.md
+      - reference/sockets.md
+      - reference/signed-images.md
+      - reference/access.md
+      - reference/rootless.md
       - reference/api-extensions.md
       - reference/differences.md
       - reference/supported.md

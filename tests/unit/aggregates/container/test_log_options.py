@@ -18,7 +18,7 @@ from engine.aggregates.values.container.config import LogConfig
 from engine.aggregates.values.logging.servers import LogServer, gelf_server, syslog_server
 from engine.lib.errors import Reason, Rejected
 
-GUIDE = Path(__file__).parents[4] / "docs/guides/logs.md"
+REFERENCE = Path(__file__).parents[4] / "docs/reference/log-drivers.md"
 GELF = {"gelf-address": "udp://127.0.0.1:12201"}
 GELF_TCP = {"gelf-address": "tcp://127.0.0.1:12201"}
 
@@ -162,7 +162,7 @@ def test_a_cache_is_kept_for_drivers_that_cannot_be_read_unless_it_is_switched_o
 def test_the_design_page_names_every_driver_and_option() -> None:
     """A new driver or option needs a row in the page."""
     rows = {}
-    for line in GUIDE.read_text().splitlines():
+    for line in REFERENCE.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
         if line.startswith("| `") and len(cells) >= 2:
             rows[cells[0].strip("`")] = {word.strip("` ") for word in cells[1].split(",") if word.strip()}
