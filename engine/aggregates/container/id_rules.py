@@ -1,4 +1,4 @@
-"""Which containers can have a range of ids of their own, and id-mapped binds (docs/guides/ids.md). Pure.
+"""Which containers can have a range of ids of their own, and id-mapped binds (docs/reference/ids.md). Pure.
 
 What cannot be enforced is refused. These rules are checked at the creation and again at each start, because the host or
 the engine's configuration may have changed.
