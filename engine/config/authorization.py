@@ -1,6 +1,6 @@
 """The rules of the built-in authorization, as in daemon.json, and their decision. Pure.
 
-See docs/guides/access.md.
+See docs/reference/access.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import pytest
 from engine.api.actions import further_action
 from engine.api.risks import GROUPS, RISKS, warnings_of
 from engine.config.authorization import Rule
-from scripts.reference.actions import GUIDE, PAGE, access_guide, actions_page, requests_by_action
+from scripts.reference.actions import ACCESS_PAGE, PAGE, access_page, actions_page, requests_by_action
 from tests.architecture.imports import ROOT
 
 
@@ -19,10 +19,10 @@ def test_the_page_is_up_to_date() -> None:
     assert (ROOT / PAGE).read_text() == actions_page(), "run `python -m scripts.reference.actions`"
 
 
-def test_the_guide_lists_the_extensions_that_a_plugin_must_deny() -> None:
-    guide = (ROOT / GUIDE).read_text()
-    assert guide == access_guide(), "run `python -m scripts.reference.actions`"
-    assert all(f"`{request}`" in guide for request in ("GET /why", "PUT /containers/{name}/egress"))
+def test_the_reference_lists_the_extensions_that_a_plugin_must_deny() -> None:
+    page = (ROOT / ACCESS_PAGE).read_text()
+    assert page == access_page(), "run `python -m scripts.reference.actions`"
+    assert all(f"`{request}`" in page for request in ("GET /why", "PUT /containers/{name}/egress"))
 
 
 @pytest.mark.parametrize(
