@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands.swarm_tutorial import PRACTICE
 from tests.support.guides import Guide
 from tests.support.swarm import node_id, nodes, running_hosts
 
@@ -19,7 +18,7 @@ def test_the_guide_works_as_it_is_written(tmp_path: Path) -> None:
     backup = str(tmp_path / "backup")
     with (
         running_hosts(5) as hosts,
-        Guide("guides/swarm-in-trouble.md", tmp_path, follows=lambda section: section != PRACTICE) as guide,
+        Guide("guides/swarm-in-trouble.md", tmp_path) as guide,
     ):
         first, second, third, promoted, worker = hosts.engines
         hosts.make_swarm(3)
@@ -46,6 +45,6 @@ def test_the_guide_works_as_it_is_written(tmp_path: Path) -> None:
         )
 
         token = third.out("swarm", "join-token", "-q", "worker")
-        guide.run(worker, "A new address", TOKEN=token, MANAGER_ADDRESS=hosts.address(third))
+        guide.run(worker, "Change a node's address", TOKEN=token, MANAGER_ADDRESS=hosts.address(third))
         worker.wait_for(lambda: not worker.json("/info")["Swarm"]["Error"])
         assert third.json(f"/nodes/{worker_id}")["Status"]["State"] == "ready"

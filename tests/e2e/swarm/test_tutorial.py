@@ -1,4 +1,4 @@
-"""Follows the exercise with three managers in docs/guides/swarm-in-trouble.md."""
+"""Follows the exercise with three managers in docs/reference/swarm-practice.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands.swarm_tutorial import PRACTICE
 from tests.support.guides import Guide
 from tests.support.processes import everybody
 
@@ -38,7 +37,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.mark.slow
 def test_the_page_works_as_it_is_written(folder: Path) -> None:
-    with Guide("guides/swarm-in-trouble.md", folder, follows=lambda section: section == PRACTICE) as guide:
+    with Guide("reference/swarm-practice.md", folder) as guide:
         output = guide.run(None, TMPDIR=str(folder), DOCKER_CONFIG=str(folder))
     assert "now a manager" in output
     assert output.count("joined a swarm as a manager") == 2
