@@ -115,6 +115,14 @@ nav:
       - reference/signed-images.md
       - reference/access.md
       - reference/rootless.md
+      - reference/restarts.md
+      - reference/registries.md
+      - reference/other-disks.md
+      - reference/engine-upgrades.md
+      - reference/builds.md
+      - reference/swarm.md
+      - reference/swarm-practice.md
+      - reference/orchestrators.md
       - reference/api-extensions.md
       - reference/differences.md
       - reference/supported.md
