@@ -1,6 +1,6 @@
-"""All aggregates: a tuple of deciders for a node's own log. swarm_catalog.py has the one for a cluster's.
+"""The deciders of all aggregates in a node's own log. swarm_catalog.py lists those of a swarm's log.
 
-A decider is the key to the states of its streams: `state(CONTAINER, id)` is a `ContainerState`.
+Callers also pass a decider to say which type of state they want: `state(CONTAINER, id)` returns a `ContainerState`.
 """
 
 from __future__ import annotations

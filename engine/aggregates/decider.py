@@ -83,8 +83,9 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         actor: The text of an `Actor` (values/actor.py), such as `tls:carol`. Read its parts with `parse_actor`.
-        correlation: The API request, or the start of the engine, that led to the event, directly or not.
-        causation: The position of the event (`@412`), or the command, that led to it directly.
+        correlation: Identifies the API request or engine start from which the event follows, directly or through other
+            events.
+        causation: The immediate cause: the position of an earlier event, such as `@412`, or a command.
     """
 
     actor: str

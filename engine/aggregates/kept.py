@@ -1,8 +1,9 @@
-"""A removed object that `docker undo` can restore: one stream for each, begun in the transaction of the removal.
+"""The record of a removed object, from which `docker undo` can restore it. Each record is one stream.
 
-The record has the event that would create the object again. While it holds its files, the reactors that complete the
-removal leave them and the object's key in place. A record without files stays until its time is over, so that users
-learn what was not kept. See docs/internals/design/undo.md.
+The record is created in the same transaction as the removal, and contains the event that would create the object again.
+As long as the record keeps the object's files, the reactors that complete the removal delete neither these files nor
+the object's encryption key. A record whose files are not kept is still listed until it expires, so that users can see
+what is lost. See docs/internals/design/undo.md.
 """
 
 from __future__ import annotations
@@ -90,7 +91,9 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An object as it was before its removal. Of the last four fields, only the one for its kind can be set.
+    """An object as it was before its removal.
+
+    At most one of `container`, `network`, `volume` and `image` is set: the one that matches `kind`.
 
     Attributes:
         key: The object's id, or the name of a volume.
@@ -109,7 +112,7 @@ class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def key_owner(self) -> str:
-        """The owner of the key that encrypts the object's secrets, or ""."""
+        """The stream whose encryption key protects the object's secrets, such as `container:<id>`, or ""."""
         if self.container is not None:
             return f"container:{self.key}"
         secrets = self.volume.secrets if self.volume else self.network.settings.secrets if self.network else None
@@ -144,7 +147,10 @@ class ReportKeptSize(KeptCommand, frozen=True, kw_only=True):
 
 
 class DiscardKept(KeptCommand, frozen=True, kw_only=True):
-    """Delete the files and the key, and with `forget` the record too. Does nothing while the object is restored."""
+    """Delete the kept files and the encryption key of a removed object. With `forget`, delete the record too.
+
+    Does nothing while the object is being restored.
+    """
 
     reason: str
     forget: bool = False
@@ -285,7 +291,7 @@ class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         size: The size of a container's or volume's files, in bytes; None until they are measured.
         is_empty: See `KeptMeasured`.
-        forget: The record ends when its files are discarded.
+        forget: The record itself is deleted as soon as its files have been discarded.
         restored_by: The request that restores it.
         error: Why the last attempt to restore it failed.
     """
@@ -326,9 +332,10 @@ class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def fixed_networks(records: Sequence[KeptState]) -> list[NetworkSettings]:
-    """Return the networks among the records that cannot get other subnets.
+    """Return the removed networks in `records` that must be restored with exactly their old subnets.
 
-    A user chose their subnets, or gave one of the containers among the records a static address in them.
+    That applies if a user chose the network's subnets, or if a removed container in `records` has a static address on
+    it.
     """
     containers = filter(None, (record.removed.container for record in records))
     with_static_addresses = {

@@ -17,7 +17,7 @@ from engine.aggregates.values.upgrade import Member
 
 
 class LegacyMember(Member, frozen=True, kw_only=True):
-    """A container of a deployment. With the `activity` "service", a rollback starts it."""
+    """A container in a deployment of version 0.6 or earlier. A rollback starts it if `activity` is "service"."""
 
     activity: str = "service"
 

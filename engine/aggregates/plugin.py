@@ -1,7 +1,8 @@
 """Managed plugins: installed, set, enabled, upgraded, removed.
 
-Files are complete before an event names them, and a plugin listens before it is recorded as enabled. So every event is
-an outcome, and a crash leaves only files or a process without an owner, which the next start removes.
+The engine acts first and records afterwards: it writes a plugin's files completely before an event refers to them, and
+waits until a plugin listens before recording it as enabled. So there are no intent events. A crash can only leave files
+or a process that the log does not know, and the next engine start removes those.
 """
 
 from __future__ import annotations

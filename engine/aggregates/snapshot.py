@@ -1,14 +1,16 @@
 """A snapshot: a copy of a volume or a folder, named `VOLUME@NAME` or `/PATH@NAME` (docs/guides/snapshots.md).
 
-Restores and clones are snapshots too. Their copy is made from a source, and then swapped with the volume's files, so
-that the snapshot is left with what the volume had before. Until the swap is requested, a failure removes the copy.
-Afterwards the swap is completed, also after a crash. If it keeps failing, the volume stays held, like a folder below,
-or until it is swapped back. Snapshots that belong together change in one transaction.
+Restores and clones use this aggregate too. They copy their source into a new snapshot, and then *swap* that copy with
+the volume's files, so the new snapshot ends up with the volume's previous data. A failure before the swap is requested
+removes the copy. Once requested, the swap is completed even after a crash. If it keeps failing, the volume stays
+*held*, which means that no container can start on it, until the swap is reverted or a user steps in as described below.
+Snapshots that belong together change in one transaction.
 
-A folder cannot be swapped in one step. Its present files are copied to the snapshot while it is held, and the swap then
-overwrites it from the source. After a crash the folder is saved once more, and the swap is repeated. After a failure
-somebody may repair it by hand, so it is not overwritten again. It stays held until a user gives the restore up or asks
-for another one. The same goes for a volume that is a mount or a link, which a swap would carry away.
+A folder cannot be swapped atomically, so it is restored in place. While the folder is held, its current files are
+copied to the new snapshot, and then the folder is overwritten from the source. After a crash, the folder is saved once
+more and overwritten again. After a failure it is not overwritten again, because somebody may be repairing it by hand.
+It stays held until a user abandons the restore or requests another one. A volume whose directory is a mount point or a
+symbolic link is also restored in place, because a swap would move the mount or link away.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def volume_of(reference: str) -> VolumeName:
 
 
 class ProjectData(msgspec.Struct, frozen=True, kw_only=True):
-    """What the snapshots of a whole Compose project know about it.
+    """Information about a Compose project, stored with each snapshot that was taken of the project as a whole.
 
     Attributes:
         sources: All volumes and folders that got a snapshot together.
@@ -48,19 +50,20 @@ class ProjectData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a snapshot is made of.
+    """The source and the settings of a snapshot.
 
     Attributes:
-        snapshot_id: Names its files. Unlike `VOLUME@NAME`, it is never used again.
+        snapshot_id: The id under which the snapshot's files are stored. Unlike `VOLUME@NAME`, it is never reused.
         source: The volume, folder or snapshot that is copied; "" for an archive.
-        labels: The labels of the volume, with which a restore creates it again.
+        labels: The volume's labels. A restore uses them if it has to create the volume again.
         limit: The volume's option `size`, or "".
         keep_for_ns: How long the engine keeps it, unless an upgrade needs it. None for a user's snapshot.
         identity: See `Folder`.
-        in_place: It is the restore of a volume that is overwritten like a folder, because it is a mount or a link,
-            or because its present data is discarded.
-        left_out: The paths in a folder that it lacks, and that its restore leaves alone, such as `/media`.
-        has_any_size: The option `folder-snapshot-limit` applies neither to it, nor to what its restore replaces.
+        in_place: This is a restore that overwrites the volume instead of swapping it. That is done if the volume's
+            directory is a mount point or a link, or if its current data is discarded.
+        left_out: Paths inside a folder that the snapshot excludes, such as `/media`. A restore does not touch them.
+        has_any_size: The size limit `folder-snapshot-limit` is waived for this snapshot, and for the data that its
+            restore replaces.
     """
 
     snapshot_id: str
@@ -93,12 +96,12 @@ class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
     @property
     def is_in_place(self) -> bool:
-        """Whether, as a restore, it overwrites its data instead of being swapped with it."""
+        """Whether a restore overwrites the data instead of swapping directories. Always true for a folder."""
         return self.spec.in_place or not isinstance(self.data, Volume)
 
 
 class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
-    """Keep containers from starting on the source volume. The same transaction pauses those in `paused`."""
+    """Block container starts on the source volume. The same transaction pauses the containers listed in `paused`."""
 
     at: int
     paused: tuple[ContainerID, ...]
@@ -149,7 +152,7 @@ class ReportSwapFailed(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class AbandonSwap(SnapshotCommand, frozen=True, kw_only=True):
-    """Release the data of a failed restore. Does nothing to other snapshots."""
+    """Give up a failed restore, so that containers can start on its data again. Does nothing to other snapshots."""
 
 
 class KeepSnapshot(SnapshotCommand, frozen=True, kw_only=True):
@@ -212,7 +215,7 @@ class SnapshotSwapped(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
-    """A restore has failed, possibly halfway. No container starts on its volume or folder."""
+    """A restore has failed, possibly halfway. Containers remain blocked from starting on its volume or folder."""
 
     NAME: ClassVar[str] = "snapshot.swap_failed"
     error: str
@@ -270,7 +273,10 @@ SnapshotCommands = (
 
 
 class SnapshotStatus(enum.Enum):
-    """The status of a snapshot. ABANDONED means that it has failed, and still blocks starts on its source."""
+    """The status of a snapshot.
+
+    ABANDONED means that the copy failed while container starts on the source were blocked, and that they still are.
+    """
 
     ABSENT = "absent"
     COPYING = "copying"
@@ -308,8 +314,9 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     Attributes:
         reference: `VOLUME@NAME`.
-        taken_at: The moment that its files show, in ns.
-        paused: The containers to unpause when the source is released. A folder's restore does that after the swap.
+        taken_at: The point in time whose data the snapshot contains, in ns.
+        paused: The containers that were paused for the copy, and must be unpaused when the source is released. The
+            restore of a folder releases them only after the swap.
         error: Why the restore has failed, or "".
     """
 
@@ -348,7 +355,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def is_in_place(self) -> bool:
-        """Whether, as a restore, it overwrites its data instead of being swapped with it."""
+        """Whether a restore overwrites the data instead of swapping directories. Always true for a folder."""
         return self.spec.in_place or not isinstance(self.data, Volume)
 
     @property
@@ -363,9 +370,10 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return self.data if self.is_stuck or self.status in (S.HOLDING, S.SWAPPING) else None
 
     def takes_back(self, former: SnapshotState) -> bool:
-        """Return whether this is the restore with which a failed rollback returns to the data that it has replaced.
+        """Return whether this is the restore with which the engine reverts a failed rollback.
 
-        A user can restore the same snapshot, but the result of that has no time limit.
+        `former` is the snapshot in which that rollback saved the data that it replaced. A user can restore from
+        `former` too. The two cases differ in `keep_for_ns`, which is None for a user's restore.
         """
         return self.spec.source == former.reference and self.spec.keep_for_ns is not None
 

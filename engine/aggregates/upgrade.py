@@ -1,10 +1,11 @@
 """The upgrades of a Compose project, and their rollbacks. A stream's key is the name of the project.
 
-An upgrade is a transaction that `docker upgrade` declares. It records the project's containers, and a snapshot of its
-data. It ends either as kept, or with a rollback to those containers and that snapshot. `TRANSITIONS` has all states.
+An upgrade is a transaction that the client `docker upgrade` begins explicitly. It records the project's containers, and
+takes a snapshot of the project's data. In the end the upgrade is either *kept*, so that the new version stays, or
+rolled back to those containers and that snapshot. `TRANSITIONS` lists all states.
 
-The kept upgrades form a stack, and `docker rollback` goes to before the topmost one that was not taken back yet.
-See docs/internals/design/upgrades.md.
+Kept upgrades form a stack. `docker rollback` undoes the newest one that has not been undone yet. See
+docs/internals/design/upgrades.md.
 """
 
 from __future__ import annotations
@@ -32,26 +33,28 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One upgrade, with all that its rollback needs. Times are in ns.
 
     Attributes:
-        number: Counts the project's upgrades, from 1.
+        number: The upgrade's sequence number in its project, from 1.
         by: The request that has begun it.
-        members: The project's containers before it.
+        members: The project's containers before the upgrade.
         services: The services that `compose up` is run for: the changed ones, and those that are connected to them.
-        replicas: The services that are checked, each with the number of containers that it is to have.
+        replicas: The services whose containers are checked after the upgrade, each with its expected number of
+            containers.
         changes: What changes, by service, such as `1.2 to 1.3`.
         versions: The new versions of the services whose own settings or images change.
-        omissions: The updates that this run leaves out.
+        omissions: The updates that this run of `docker upgrade` skips.
         has_hooks: One of the `services` has a `pre_start` hook.
         may_roll_back: False with `--no-rollback`.
         follows_other_changes: Other clients have replaced containers since the previous upgrade or rollback.
-        snapshot_name: The name of its snapshots.
+        snapshot_name: The `NAME` in `VOLUME@NAME` of the upgrade's snapshots.
         saved_data: The volumes and folders that get a snapshot.
         absent_data: The volumes and folders that the new version can write, and that did not exist yet.
         unsaved_data: The volumes and folders that the project can write, and that are left out of the snapshot.
         snapshot_at: When the snapshot was taken; 0 before that.
-        paused_services: The services that write saved data, and are only paused for the snapshot.
-        killed_services: The services that write saved data, and were killed because their stop took too long.
+        paused_services: The services that write to `saved_data`, and are paused for the snapshot instead of being
+            stopped.
+        killed_services: The services that write to `saved_data`, and were killed because their stop took too long.
         has_failed: It has failed and was not rolled back.
-        is_taken_back: A rollback has returned to before it.
+        is_taken_back: A later rollback has undone this upgrade.
     """
 
     number: int
@@ -82,7 +85,10 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def checked_members(self) -> tuple[Member, ...]:
-        """The members without orphans, the services of inactive profiles, and the stopped ones."""
+        """The containers from before the upgrade whose services are checked afterwards (see `replicas`).
+
+        This excludes orphans, services of inactive Compose profiles, and stopped services.
+        """
         return tuple(member for member in self.members if member.service in self.replicas)
 
     @property
@@ -93,7 +99,10 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def snapshots(self) -> list[str]:
-        """The references of its snapshots. Those of absent data are empty, and are made when a rollback needs them."""
+        """The `VOLUME@NAME` references of the upgrade's snapshots.
+
+        The snapshots of `absent_data` are empty, and are only created when a rollback needs them.
+        """
         return [f"{name}@{self.snapshot_name}" for name in (*self.saved_data, *self.absent_data)]
 
 
@@ -119,18 +128,21 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A rollback in progress.
 
     Attributes:
-        number: It returns to before the upgrade with this number. It is 0 for a rollback that version 0.6 has begun.
+        number: The number of the upgrade to undo; the project returns to its state before that upgrade. 0 for a
+            rollback that version 0.6 has begun.
         by: The request. `docker undo` lists the objects that the rollback removes under this request's user.
-        failure: Why the open upgrade has failed; None if a user takes back one that was kept.
+        failure: Why the upgrade in progress has failed; None if a user rolls back an upgrade that was kept.
         may_have_written: The failed version may have run, and so may have changed data.
         wanted: The containers that the project is to have.
-        former: The containers before the rollback, which come back if the wanted ones or their data cannot.
+        former: The containers before the rollback. They are brought back if the `wanted` containers or their data
+            cannot be restored.
         restore: The snapshots to restore, as `VOLUME@NAME`.
         new_volumes: The volumes that the rollback creates. They have no present data to save.
         keep_as: The name of the snapshots in which the present data is saved.
         held_versions: The versions that `docker upgrade` is to skip from now on.
-        suspected_versions: The versions that it is to skip if they fail in the next upgrade too.
-        warnings: What the rollback does not take back.
+        suspected_versions: Versions that may not be to blame for the failure, for example because the upgrade was
+            interrupted. `docker upgrade` skips them only if they fail in the next upgrade too.
+        warnings: Messages for the user about changes that the rollback does not undo.
     """
 
     number: int
@@ -200,7 +212,10 @@ class EndRollback(UpgradeCommand, frozen=True, kw_only=True):
 
 
 class ReportOutcome(UpgradeCommand, frozen=True, kw_only=True):
-    """Record how a run has ended, unless it is no news and the last run has ended in the same way."""
+    """Record the outcome of a run of `docker upgrade` or of a rollback.
+
+    Does nothing if `outcome.is_news` is false and the outcome otherwise equals the previous one.
+    """
 
     outcome: Outcome
 
@@ -245,7 +260,10 @@ class UpgradeApplied(Event, frozen=True, kw_only=True):
 
 
 class UpgradeKept(Event, frozen=True, kw_only=True):
-    """The project keeps these containers: because nothing is worse than before, or because it cannot go back."""
+    """The upgrade has ended without a rollback, and the project keeps these containers.
+
+    Either no service works worse than before, or the upgrade has failed (`has_failed`) and is not rolled back.
+    """
 
     NAME: ClassVar[str] = "upgrade.kept"
     container_ids: tuple[ContainerID, ...] = ()
@@ -265,7 +283,7 @@ class DataRolledBack(Event, frozen=True, kw_only=True):
 
 
 class RollbackAborted(Event, frozen=True, kw_only=True):
-    """The old containers or their data cannot be restored, so the newer ones are brought back."""
+    """The rollback cannot restore the old containers or their data, so the engine brings the newer containers back."""
 
     NAME: ClassVar[str] = "upgrade.rollback_aborted"
     error: str
@@ -279,7 +297,7 @@ class RolledBack(Event, frozen=True, kw_only=True):
 
 
 class RollbackFailed(Event, frozen=True, kw_only=True):
-    """An aborted rollback has ended. If it was that of an open upgrade, that upgrade counts as kept."""
+    """An aborted rollback has ended. If it was rolling back an upgrade in progress, that upgrade is kept, as failed."""
 
     NAME: ClassVar[str] = "upgrade.rollback_failed"
     container_ids: tuple[ContainerID, ...] = ()
@@ -303,8 +321,8 @@ class ImagesNoted(Event, frozen=True, kw_only=True):
     """`docker upgrade` has seen other digests in the registries, or has pulled or replaced images.
 
     Attributes:
-        tags: The last sighting of each tag, by its name in the Compose file.
-        images: The existing images that it has pulled or replaced so far.
+        tags: The digest that the registry last returned for each tag, by the tag's name in the Compose file.
+        images: The images that `docker upgrade` has pulled or replaced so far, and that still exist.
     """
 
     NAME: ClassVar[str] = "upgrade.images_noted"
@@ -398,9 +416,10 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     Attributes:
         count: The number of the last upgrade.
         open: The upgrade in progress, until it is kept or its rollback has ended.
-        kept: The upgrades that can be taken back, or were taken back by a user, oldest first.
+        kept: The upgrades that ended as kept, oldest first, including those that a user has rolled back since.
         container_ids: The project's containers after the last upgrade or rollback.
-        unrestored: The upgrade whose data the last rollback has left as it was; 0 if there is none.
+        unrestored: The number of the upgrade that a user last rolled back, if that rollback restored no data; otherwise
+            0.
         data_restored_at: When the rollback in progress has exchanged the data, in ns; 0 before that.
         error: Why the last rollback has failed, or "".
         held_versions: The last `HELD_VERSIONS_MAX` versions that were rolled back.

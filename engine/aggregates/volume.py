@@ -45,11 +45,12 @@ class ReferenceVolume(VolumeCommand, frozen=True, kw_only=True):
 
 
 class ReleaseVolume(VolumeCommand, frozen=True, kw_only=True):
-    """End the reference of a removed container. Until then, the reference itself prevents a removal.
+    """Drop a removed container's reference to the volume. A volume cannot be removed while it has references.
 
     Attributes:
         service: The container's Compose service, as `project/service`, or "".
-        protects: Whether that service protects the volume from now on, or no longer does.
+        protects: True to record that this service protects the volume from removal; False to end the service's
+            protection.
     """
 
     container_id: ContainerID
@@ -188,7 +189,8 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         options: The driver's options as the user gave them.
         mount_options: The options translated for the driver `local`, if the volume has another driver.
         secrets: `options` and `mount_options` in full, if they have placeholders (values/volume/secrets.py).
-        kept_id: The record to which its folder moves in a removal, or from which it returns.
+        kept_id: The undo record (kept.py) to which the volume's directory is moved on removal, or from which it is
+            restored.
         protected_by: See `VolumeReleased`.
         is_prepared: See `VolumePrepared`.
     """

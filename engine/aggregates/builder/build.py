@@ -1,8 +1,8 @@
 """A build: its request, its steps with their inputs, and its outcome.
 
-The result of a step outlives its build: a later step with the same key uses it (engine/projections/steps.py). Progress
-and output are not events. The log has only the names of build arguments, never their values, because users pass secrets
-in them. Small aggregate in one module.
+The result of a step is cached beyond its build: a later step with the same cache key reuses it
+(engine/projections/steps.py). Progress and output are not recorded as events. The log has only the names of build
+arguments, never their values, because users pass secrets in them.
 """
 
 from __future__ import annotations
@@ -24,22 +24,24 @@ Tree = tuple[str, ...]
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that has a result.
+    """A build step that has a result, either because it ran or because it was found in the cache.
 
     Attributes:
         key: The cache key. It identifies the operation, and the exact results and files that it was applied to.
         operation: The digest of the operation, which is one ingredient of the key.
         inputs: The other ingredients of the key, one for each input. Each covers only the files that the step read.
         files: The paths that the step read of each input; "" for one that was used as a whole.
-        parts: The snapshots that the step wrote itself. The first has the id of its process.
-        outputs: A tree for each result.
+        parts: The ids of the file system snapshots that the step wrote itself. The first has the same id as the step's
+            process.
+        outputs: The file tree of each output of the step.
         duration_ns: 0 if the result was found in the cache.
         run: Identifies the execution that made the result, on whichever engine. "" for a merge or a difference, whose
             result follows from its inputs.
         made_at: When that execution ended, as a Unix time in ns. 0 in records of 0.4.0 and earlier, which are not used.
-        refresh_key: For a process, its key without the runs of its inputs; otherwise "". A *refresh*, which is a
-            successful build with `--no-cache`, outdates the earlier results with the same refresh key.
-        not_before: The time of the latest refresh of which the build knew, or 0.
+        refresh_key: For a step that runs a process, its cache key computed without the `run` of its inputs; otherwise
+            "". A *refresh* is a successful build with `--no-cache`. It makes all earlier results with the same refresh
+            key stale.
+        not_before: The time (ns) of the latest refresh of this step that the build knew about, or 0.
         is_provisional: No successful build has used the result so far.
         is_imported: The files came from an imported cache.
         ignores_cache: The step ran because of `--no-cache`.
@@ -65,14 +67,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def result_id(self) -> str:
-        """Identifies the result among those of all steps."""
+        """An id that is unique among the results of all steps: the cache key together with `run`."""
         return f"{self.key} {self.run}"
 
 
 def refresh_times(refreshed: Iterable[Step]) -> dict[str, int]:
-    """Return the time of a refresh by refresh key, given the steps that one build has run because of `--no-cache`.
+    """Map the `refresh_key` of each step that one build ran because of `--no-cache` to the time (ns) at which it ran.
 
-    If two stages have the same step, the earlier run counts, so that the build does not outdate its own result.
+    Cached results from before that time are stale. If two stages have the same step, the earlier time is used, so that
+    the build does not make one of its own results stale.
     """
     latest_first = sorted(refreshed, key=lambda step: step.made_at, reverse=True)
     return {step.refresh_key: step.made_at for step in latest_first if step.refresh_key}
@@ -182,7 +185,7 @@ class BuildStarted(Event, frozen=True, kw_only=True):
 
 
 class BuildFilesChanged(Event, frozen=True, kw_only=True):
-    """The client's files differ from those of its last build, which explains why a step was executed again."""
+    """Files that the client sent have changed since its last build. This is recorded to explain cache misses."""
 
     NAME: ClassVar[str] = "build.files_changed"
     at: int
@@ -231,7 +234,13 @@ class BuildEgressCounted(Event, frozen=True, kw_only=True):
 
 
 class BuildFinished(Event, frozen=True, kw_only=True):
-    """The build has succeeded. It has made `images`, whose new layers are `snapshots`, and read those in `sources`."""
+    """The build has succeeded.
+
+    Attributes:
+        images: The images that the build made.
+        sources: The images that the build read.
+        snapshots: The file system snapshots that are the new layers of `images`.
+    """
 
     NAME: ClassVar[str] = "build.finished"
     at: int

@@ -1,7 +1,7 @@
-"""The build cache: one stream that records which results of steps, and which past builds, were removed.
+"""The build cache: one stream that records the removal of cached step results and of build history entries.
 
-The existing results and entries of the history are computed from builds and this stream (engine/projections/steps.py,
-builds.py).
+This stream records only removals. Projections compute which results and history entries still exist, from the events of
+the builds and from this stream (engine/projections/steps.py, builds.py).
 """
 
 from __future__ import annotations

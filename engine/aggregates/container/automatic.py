@@ -1,6 +1,8 @@
-"""The rules for the engine's own decisions: starts at boot, waits, restarts when unhealthy, and limits.
+"""The rules for what the engine does to a container on its own initiative, without a user's request.
 
-Like a report, each command names its run, and has no events if the container has changed since the decision.
+The engine starts containers at boot, delays starts until dependencies are ready, restarts unhealthy containers, and
+enforces limits. Each command names the run of the container that it is about, and produces no events if the container
+has changed since the engine made the decision.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ def _stop_timed_out(state: ContainerState, command: c.StopTimedOut) -> tuple[Eve
 
 
 def can_lose_network(state: ContainerState) -> bool:
-    """Return whether a container runs in the network of another one, and is not known to have lost it."""
+    """Return whether a container runs with `--network container:`, and no loss of that network is recorded yet."""
     return state.shared_network is not None and state.status in ALIVE and not state.network_lost_at
 
 
@@ -87,7 +89,10 @@ def is_left_unhealthy(state: ContainerState) -> bool:
 
 
 def failing_since(state: ContainerState) -> int:
-    """Return when a container that `is_left_unhealthy` began to fail, in ns."""
+    """Return the time (ns) at which a container lost its shared network, or else at which it became unhealthy.
+
+    The result is meaningful only if `is_left_unhealthy(state)` is true.
+    """
     return state.network_lost_at or state.health_since
 
 

@@ -69,7 +69,11 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Create a removed container again, with its id. `created` must have `earlier`."""
+    """Recreate a removed container under its old id.
+
+    `created` is the creation event to append. Its field `earlier`, the summary of the container's past runs, must be
+    set.
+    """
 
     created: ContainerCreated
 
@@ -98,7 +102,10 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ScheduleStartAtBoot(ContainerCommand, frozen=True, kw_only=True):
-    """Schedule the restart policy's start of an exited container for when its dependencies are ready."""
+    """Schedule the start of an exited container by its restart policy, when the engine boots.
+
+    The start then waits until the container's dependencies are ready.
+    """
 
     run: int
     at: int
@@ -261,9 +268,9 @@ class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportEgress(ContainerCommand, frozen=True, kw_only=True):
-    """Report the total refused or recorded traffic of a run so far.
+    """Report the outgoing traffic that the container's egress list has refused or recorded, as totals for this run.
 
-    Unless the report is `final`, small increases produce no event.
+    To keep the log small, a slight increase of the totals produces an event only if the report is `final`.
     """
 
     run: int
@@ -354,7 +361,7 @@ class NoteContainer(ContainerCommand, frozen=True, kw_only=True):
 class RequireRunning(ContainerCommand, frozen=True, kw_only=True):
     """Refuse the transaction unless the container runs. Appends no event.
 
-    It protects changes of objects that belong to a running container.
+    Add it to a transaction that changes another object, if the change is valid only while this container runs.
 
     Attributes:
         requested_name: The name that the client used, for the error message.

@@ -20,12 +20,12 @@ HostOf = Callable[[str], HostConfig]
 
 
 def check_egress(host: HostConfig, host_of: HostOf, *, obstacle: str, remapped: bool) -> None:
-    """Check a container that has an egress list, or shares a namespace with a container that has one.
+    """Check that the egress list of a container, or of one whose namespaces it shares, can be enforced.
 
     Args:
         host: The container's configuration, in which other containers are named by their ids.
-        host_of: Finds the configurations of those containers.
-        obstacle: Why this engine can enforce no list; "" if it can.
+        host_of: Looks up the host configuration of another container by its id.
+        obstacle: The reason why this engine cannot enforce egress lists at all; "" if it can.
         remapped: Whether the engine gives containers a user namespace by default.
 
     Raises:

@@ -29,7 +29,10 @@ from engine.aggregates.values.network.port_holds import HoldReason
 
 
 class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a container remembers from before its removal or its import. The fields are those of `ContainerState`."""
+    """A summary of a container's runs before it was removed or imported from Docker.
+
+    A restored or imported container begins with these values. The fields mean the same as in `ContainerState`.
+    """
 
     run: int = 0
     exits: int = 0
@@ -113,10 +116,11 @@ class ContainerStartRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerStartDeferred(Event, frozen=True, kw_only=True):
-    """A start by the restart policy is due, and waits for other containers.
+    """The restart policy is due to start the container, but the start waits for the container's dependencies.
 
     Attributes:
-        deadline: When the container starts anyway, in ns, unless the start would fail without one of those containers.
+        deadline: The time (ns) at which the container starts even if its dependencies are not ready. It keeps waiting
+            for a dependency without which the start would fail.
     """
 
     NAME: ClassVar[str] = "container.start_deferred"
@@ -125,7 +129,7 @@ class ContainerStartDeferred(Event, frozen=True, kw_only=True):
 
 
 class ContainerStarted(Event, frozen=True, kw_only=True):
-    """The process runs.
+    """The container's process is running.
 
     Attributes:
         port_endpoint: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with
@@ -151,9 +155,11 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
     """The start has failed.
 
     Attributes:
-        port_program: The host's program that had a port which the container publishes, as `nginx (pid 412)`.
+        port_program: The program on the host that was already using a port that the container publishes, such as
+            `nginx (pid 412)`.
         transient: The cause may be temporary (a port in use), so a start by the restart policy is retried.
-        before_runtime: The runtime was not reached, so the container keeps an earlier exit code other than 0.
+        before_runtime: The start failed before the runtime tried to execute the command. If the container has a
+            non-zero exit code from an earlier run, it keeps that code.
     """
 
     NAME: ClassVar[str] = "container.start_failed"
@@ -174,10 +180,11 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
         restart: Start the container again after the exit.
         shutdown: Requested by the engine's shutdown, not by a user.
         timed_out: Requested by the engine, because the run has reached its limit (`--security-opt timeout`).
-        after: The names of the dependents that the shutdown has stopped first.
-        unhealthy_restart: The number of this restart among consecutive restarts of an unhealthy container, from 1. It
-            is 0 for any other stop. A container that has lost its network counts as unhealthy.
-        resumes: The shutdown replaces the supervisor, and the container starts afterwards whatever its restart policy.
+        after: The names of the containers that depend on this one, and that the engine's shutdown stopped before it.
+        unhealthy_restart: If the engine restarts the container because it is unhealthy or has lost its network: 1 for
+            the first such restart in a row, 2 for the second, and so on. 0 for any other stop.
+        resumes: The container is stopped so that the supervisor process can be replaced. It is started again
+            afterwards, regardless of its restart policy.
     """
 
     NAME: ClassVar[str] = "container.stop_requested"
@@ -259,7 +266,10 @@ class ContainerKillOverdue(Event, frozen=True, kw_only=True):
 
 
 class ContainerEgressCounted(Event, frozen=True, kw_only=True):
-    """The container's egress list has refused or recorded traffic. `attempts` has the run's totals that have grown."""
+    """The container's egress list has refused or recorded outgoing traffic.
+
+    `attempts` has the totals for this run, but only those that have grown since the previous such event.
+    """
 
     NAME: ClassVar[str] = "container.egress_counted"
     run: int
@@ -302,8 +312,9 @@ class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
     Attributes:
         due_at: The time of that start, in ns.
         restart_count: The starts by the policy so far, including this one.
-        at_boot: The engine has started, and the container has dependencies. The count begins at 0 again.
-        retry: The last start has failed. The program did not run, so the count stays the same.
+        at_boot: The start is scheduled because the engine has booted, and has to wait for the container's dependencies.
+            `restart_count` begins at 0 again.
+        retry: This repeats a start that has failed. The program never ran, so `restart_count` does not increase.
     """
 
     NAME: ClassVar[str] = "container.restart_scheduled"
@@ -315,7 +326,7 @@ class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
 
 
 class ContainerNetworkLost(Event, frozen=True, kw_only=True):
-    """The container still runs, but the run of the container whose network it shares has ended."""
+    """The container has lost its network: it runs with `--network container:OTHER`, and OTHER has exited."""
 
     NAME: ClassVar[str] = "container.network_lost"
     at: int
@@ -343,7 +354,7 @@ class ContainerHealthReported(Event, frozen=True, kw_only=True):
 
 
 class ContainerCommitRequested(Event, frozen=True, kw_only=True):
-    """A commit was requested. With `pauses`, the container is paused until the last commit has ended."""
+    """`docker commit` was requested. With `pauses`, the container is paused until all running commits have ended."""
 
     NAME: ClassVar[str] = "container.commit_requested"
     at: int
@@ -430,10 +441,10 @@ class ContainerUpdated(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
-    """The limits of a running container are to change, which the kernel may still refuse.
+    """An update of a running container's limits was requested. The kernel may still refuse it.
 
     Attributes:
-        number: Counts these requests.
+        number: The sequence number of this request among the container's updates.
         resources: Only the limits to change.
         egress: The new egress list; "" if it stays.
     """
@@ -499,7 +510,7 @@ class ContainerPortsMoved(Event, frozen=True, kw_only=True):
 
 
 class ContainerPortsHeld(Event, frozen=True, kw_only=True):
-    """New TCP connections to these ports of the host wait until something listens, instead of being refused.
+    """The engine holds these host ports: new TCP connections wait for the next listener instead of being refused.
 
     Attributes:
         until: When the hold expires, in ns.

@@ -187,7 +187,10 @@ class ExecState(msgspec.Struct, frozen=True, kw_only=True):
         return self.status in (ExecStatus.RUNNING, ExecStatus.EXITED, ExecStatus.REMOVED)
 
     def is_of_run(self, run: int) -> bool:
-        """Whether it was created in a run of its container. Older logs do not have the run, and then any counts."""
+        """Return whether the exec was created during this run of its container.
+
+        Older logs did not record the run. An exec from such a log matches every run.
+        """
         return self.run in (0, run)
 
 

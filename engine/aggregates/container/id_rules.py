@@ -36,9 +36,10 @@ def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, 
 
 
 def default_range_warnings(requested: HostConfig, host: HostConfig, mounts: Sequence[MountPoint]) -> Iterator[str]:
-    """Yield a warning for each writable bind without `idmap`, if only the engine's default gives a container a range.
+    """Yield a warning for each writable bind without `idmap`, if the container has its own id range only by default.
 
-    Such a container's command was usually written for Docker, where root can write to any folder.
+    That is the case if `default-userns-mode` gave it the range, and the user did not ask for one. The user probably
+    expects Docker's behaviour, where the container's root can write to any bound folder.
     """
     if has_own_range(host) and not has_own_range(requested):
         for point in (point for point in mounts if point.type == "bind" and point.rw and not point.idmap):
@@ -73,9 +74,10 @@ def _conflicts_of_range(host: HostConfig, mounts: Sequence[MountPoint], facts: R
 
 
 def check_volume(name: str, local_options: Mapping[str, str]) -> None:
-    """Check that a container with its own range can use a volume.
+    """Check that a container with its own range of user ids (`userns=auto`) may use a volume.
 
-    Its root writes to volumes as the host's root. That is safe only where no other user of the host can reach them.
+    In a volume, files that the container's root user writes belong to the host's root user. That is safe only if no
+    other user of the host can reach the volume's files.
 
     Raises:
         Rejected: INVALID if the volume's files are outside the data root.

@@ -1,8 +1,8 @@
 """The table of log drivers and the options that each takes, with moby's error messages.
 
-A driver that is not Docker's brings its own record (drivers/linux/logging/table.py). Source: moby daemon/logger/*/:
-ValidateLogOpt and the checks of the constructors. This engine runs the latter at create, so that they cannot fail at a
-start.
+Only Docker's own drivers are listed here. Any other driver defines its own `LogDriver`
+(drivers/linux/logging/table.py). Source: moby daemon/logger/*/, ValidateLogOpt and the checks in the drivers'
+constructors. This engine runs the constructors' checks when a container is created, so that they cannot fail a start.
 """
 
 from __future__ import annotations
@@ -281,7 +281,11 @@ PUBLIC_OPTIONS = COMMON.union(BUILT_IN, *(driver.options for driver in DRIVERS.v
 
 
 def split_secrets(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the options that may be stored in the clear, and the others: those of plugins, and URLs with a user."""
+    """Split the options of a log driver into (public, secret). Only the public ones may be stored unencrypted.
+
+    An option is secret if it is not in `PUBLIC_OPTIONS`, like the options of plugins, or if its value is a URL with
+    credentials, such as `https://user:password@host`.
+    """
     secret = {
         name: value for name, value in options.items() if name not in PUBLIC_OPTIONS or "@" in value.partition("://")[2]
     }

@@ -43,7 +43,10 @@ def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
 
 
 def inherit(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
-    """Return the first value, or the second where the first is not set."""
+    """Return the user's configuration, with the settings that it leaves unset filled in from the image's.
+
+    Environment variables, labels, exposed ports and volumes are merged, and the user's entries win.
+    """
     entrypoint = user.entrypoint
     cmd = user.cmd
     if not entrypoint:

@@ -92,9 +92,11 @@ def is_propagation_requested(point: MountPoint, host: HostConfig) -> bool:
 
 
 def following_data_root(point: MountPoint, host: HostConfig, data_root: str) -> MountPoint:
-    """Make a bind that contains the data root, or lies in it, follow the host's mounts (`-v /:/host`).
+    """Return a mount with the propagation `rslave` if it binds a path above or inside the data root (`-v /:/host`).
 
-    A private copy would keep volumes mounted after their removal. Source: moby daemon/volumes_linux.go.
+    Unmounts on the host then reach the container. With private propagation, the container would keep volumes mounted
+    after their removal. Other mounts, and binds that are already `rslave` or `rshared`, are returned unchanged. Source:
+    moby daemon/volumes_linux.go.
 
     Raises:
         Rejected: INVALID if the user has asked for a private bind.

@@ -77,7 +77,7 @@ class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Admission(Generic[R]):
-    """The limits while they are checked. Unsupported ones are removed from `resources`, with a warning."""
+    """A running check of resource limits. It removes unsupported limits from `resources`, and collects warnings."""
 
     def __init__(self, resources: R, facts: ResourceFacts, *, update: bool) -> None:
         self.resources = resources
@@ -122,10 +122,11 @@ def admitted(resources: R, facts: ResourceFacts, *, update: bool = False) -> tup
 
 
 def with_device_changes(merged: Resources, before: Resources, update: Resources) -> Resources:
-    """Return the limits to write, with only the per-device lists that the update sets.
+    """Return the limits to write to the cgroup for an update, including resets of per-device limits that it drops.
 
-    The kernel keeps a device's limit until it is overwritten, so a device that is no longer listed gets 0, which means
-    no limit.
+    The result is `merged`, but with only those per-device lists (such as `--device-read-bps`) that `update` sets. The
+    kernel keeps a device's limit until it is overwritten. So a device that is listed in `before` and no longer in
+    `update` gets the value 0, which means no limit.
     """
     lists: dict[str, object] = dict.fromkeys(PER_DEVICE)
     for name in PER_DEVICE:
@@ -137,9 +138,10 @@ def with_device_changes(merged: Resources, before: Resources, update: Resources)
 
 
 def check_memory_limits(limits: Resources) -> None:
-    """Check before a start that the limits on memory fit together. Source: moby daemon/start.go ContainerStart.
+    """Check before a start that the memory, swap and reservation limits are consistent with each other.
 
-    An update is checked without the limits that it leaves alone, so `docker update --memory-swap` can break that.
+    The check of an update sees only the limits that the update changes, so `docker update --memory-swap` can leave them
+    inconsistent. Source: moby daemon/start.go ContainerStart.
 
     Raises:
         Rejected: INVALID if they contradict each other.

@@ -38,7 +38,11 @@ def dependencies(state: ContainerState) -> tuple[ContainerID, ...]:
 
 
 def not_running_error(dependency: ContainerState) -> type[Rejected]:
-    """Return the type of error for a needed container that does not run. If it will, a restart policy tries again."""
+    """Return the exception class to raise when a start needs a dependency that is not running.
+
+    If the dependency is starting or restarting, this is `ResourceUnavailableError`, after which a restart policy
+    retries the start. Otherwise it is plain `Rejected`.
+    """
     return ResourceUnavailableError if dependency.starting or dependency.status is Status.RESTARTING else Rejected
 
 
@@ -46,8 +50,8 @@ def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Ki
     """Check that a container can join a namespace of `owner` now.
 
     Raises:
-        Rejected: CONFLICT if the owner does not run (SYSTEM for PIDs, as in moby). INVALID if its IPC namespace is
-            private, or its user namespace is another.
+        Rejected: CONFLICT if the owner is not running (SYSTEM for the PID namespace, as in moby). INVALID if the
+            owner's IPC namespace is private, or if the two containers have incompatible user namespaces.
     """
     if owner.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")

@@ -49,7 +49,7 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def with_log_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
-    """Return the state with all options of its log driver. It must not enter the log."""
+    """Return the state with the secret options of its log driver decrypted. Never write the result to the event log."""
     if state.log_secrets is None or (plaintext := decrypt(state.log_secrets)) is None:
         return state
     log = state.host.log_config
@@ -58,7 +58,7 @@ def with_log_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
 
 
 def with_mount_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
-    """Return the state with all options of the volumes in `host.mounts`. It must not enter the log."""
+    """Return the state with the secret volume options in `host.mounts` decrypted. Never write it to the event log."""
     if state.mount_secrets is None or (plaintext := decrypt(state.mount_secrets)) is None:
         return state
     return replace(state, host=replace(state.host, mounts=joined_mounts(state.host.mounts or (), plaintext)))
@@ -228,9 +228,9 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def roles(self) -> tuple[str, ...]:
-        """The names that a replacement of this container would share with it.
+        """The names by which a later container is recognised as the replacement of this one.
 
-        These are its place in a Compose project, such as `shop/web/1`, and its name.
+        They are its Compose `project/service/number` if it has one, such as `shop/web/1`, and its container name.
         """
         return tuple(filter(None, (replica_of(self.config.labels), self.name)))
 
@@ -256,7 +256,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def removes_itself(self) -> bool:
-        """Whether the process of a container with `--rm` has ended by itself, and the removal is not complete."""
+        """Whether a container with `--rm` has exited without a user's stop, and is now being removed."""
         has_run = not self.alive and not self.manually_stopped and self.failed_run != self.run and self.run > 0
         return self.host.auto_remove and self.status is Status.REMOVING and has_run
 

@@ -1,9 +1,11 @@
 """An image: identified by the digest of its configuration, and made of layers that images can share.
 
-The event holds what lists and decisions need. The configuration itself, with its environment, stays in its blob. Which
-layers and blobs may be deleted is computed from all images and containers, not counted.
+The events hold only the data that image lists and deciders need. The full configuration, which includes the
+environment, stays in its blob. There are no reference counts: the layers and blobs that may be deleted are computed
+from all images and containers.
 
-Names (name.py) and manifests (manifest.py) have their own streams. The events about tags here are only the history.
+Names (name.py) and manifests (manifest.py) have their own streams. The tag events in this stream only record the
+image's history.
 """
 
 from __future__ import annotations
@@ -45,11 +47,11 @@ class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BaseImage(msgspec.Struct, frozen=True, kw_only=True):
-    """What a build asked a registry for when it fetched an image.
+    """A base image as a build fetched it: the reference that the build asked for, and the registry's answer.
 
     Attributes:
         reference: The image's reference, in canonical form.
-        digest: What the reference stood for: the digest of a manifest or an index.
+        digest: The digest of the manifest or index to which the registry resolved the reference.
     """
 
     reference: str
@@ -71,7 +73,7 @@ class ImageCommand(Command, frozen=True, kw_only=True):
 
 
 class AddImage(ImageCommand, frozen=True, kw_only=True):
-    """Add an image whose content is stored and verified. For an existing image, only `build` counts.
+    """Add an image whose content is stored and verified. If the image exists already, only `build` is recorded.
 
     Attributes:
         at: When it was added here, in ns.
@@ -92,7 +94,7 @@ class AddImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class TagImage(ImageCommand, frozen=True, kw_only=True):
-    """Note that a tag leads to the image, in the transaction that sets the name.
+    """Record in the image's history that it got a tag. `SetImageName`, in the same transaction, sets the tag itself.
 
     Attributes:
         reference: The canonical reference, with a tag.
@@ -130,13 +132,16 @@ class RecordSource(ImageCommand, frozen=True, kw_only=True):
 
 
 class RecordParent(ImageCommand, frozen=True, kw_only=True):
-    """Record the parent that an imported image had in Docker, unless it has one."""
+    """Record the parent image that an imported image had in Docker. Does nothing if a parent is recorded already."""
 
     parent: ImageID
 
 
 class RecordBaseImage(ImageCommand, frozen=True, kw_only=True):
-    """Record that a build has fetched the image. It gets no tag, so the next build asks the registry again."""
+    """Record that a build has fetched the image as a base image.
+
+    The image gets no tag, so the next build resolves the reference in the registry again.
+    """
 
     base: BaseImage
 
@@ -209,7 +214,8 @@ class ImageTagged(Event, frozen=True, kw_only=True):
     """The image has got a tag.
 
     Attributes:
-        target: The digest that the tag refers to. Up to version 0.5 it is "", and the event itself creates the name.
+        target: The digest that the tag refers to. It is "" in events of versions up to 0.5, where names had no streams
+            of their own and this event created the tag.
         index: Up to version 0.5, the digest of the index that the tag refers to, or "".
     """
 
@@ -224,7 +230,8 @@ class ImageUntagged(Event, frozen=True, kw_only=True):
     """The image has lost a tag or a repository digest.
 
     Attributes:
-        implied: The name has moved to another image, or is a digest that was removed with its repository's last tag.
+        implied: The name was lost as a side effect: it has moved to another image, or it is a repository digest that
+            was removed together with the last tag of its repository.
     """
 
     NAME: ClassVar[str] = "image.untagged"
@@ -240,7 +247,7 @@ class ImageReplaced(Event, frozen=True, kw_only=True):
 
 
 class LegacyNameDropped(Event, frozen=True, kw_only=True):
-    """A name that version 0.5 or earlier has given to the image has its own stream from now on."""
+    """A name that version 0.5 or earlier stored in the image's stream is now managed in the name's own stream."""
 
     NAME: ClassVar[str] = "image.legacy_name_dropped"
     reference: str
@@ -254,7 +261,7 @@ class SourceRecorded(Event, frozen=True, kw_only=True):
 
 
 class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
-    """Up to version 0.5: like `image.source_recorded`, and the repository digest becomes a name of the image."""
+    """Up to version 0.5: the image was pulled or pushed with this repository digest, and got it as a name."""
 
     NAME: ClassVar[str] = "image.repository_digest_recorded"
     reference: str
@@ -301,8 +308,8 @@ class ImageRemoveRequested(Event, frozen=True, kw_only=True):
     """The image is to be deleted.
 
     Attributes:
-        unused_ns: If the engine deletes it to free space, how long it was unused.
-        blobs: The blobs of the manifests and indexes that go with it.
+        unused_ns: How long the image had been unused, if the engine deletes it to free disk space; otherwise 0.
+        blobs: The blobs of the manifests and indexes that are deleted together with the image.
     """
 
     NAME: ClassVar[str] = "image.remove_requested"
@@ -367,16 +374,16 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that lists and decisions need to know about an image.
 
     Attributes:
-        layers: The layers, lowest first, with the blobs with which the image came first.
+        layers: The layers, lowest first. Each names the blob in which it arrived when the image was first added.
         tagged_at: The time of the newest tag, in ns.
         replaced_at: When a build took its last name, in ns; 0 if it was named or built again since.
         compressed: The blobs for registries, by the digest of the uncompressed layer that is stored here.
         sources: All repository digests that the image ever had.
         builds: The references and times of its builds, oldest first.
-        bases: The latest fetch by a build for each reference and platform.
+        bases: For each reference and platform, the last time that a build fetched this image as its base image.
         signatures: The latest verified signature for each repository and signer.
         origin: See `AddImage`. It may be "" for an image from an earlier version.
-        released_blobs: While it is being removed, the blobs of the manifests and indexes that go with it.
+        released_blobs: During the image's removal, the blobs of the manifests and indexes that are deleted with it.
     """
 
     image_id: ImageID
@@ -406,7 +413,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def blobs(self) -> frozenset[Digest]:
-        """The blobs that this stream keeps in the store. Manifests keep theirs themselves."""
+        """The blobs that this image protects from garbage collection. Manifests protect their own blobs."""
         descriptors = (self.config, *self.compressed.values(), *(layer.blob for layer in self.layers))
         own = (descriptor.digest for descriptor in descriptors if descriptor is not None)
         return self.legacy.blobs.union(own, self.released_blobs)

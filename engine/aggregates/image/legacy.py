@@ -1,7 +1,7 @@
 """Reads the names, manifests and indexes that versions up to 0.5 have recorded in the stream of an image.
 
-They become the same values that names and manifests have in their own streams today, so the log needs no rewriting. A
-name stays here until it is next changed, and a document until its image is deleted.
+They are converted to the same value types that name.py and manifest.py use today, so old logs need no rewriting. Such a
+name stays in the image's state until the name is next changed. A manifest or index stays until its image is deleted.
 """
 
 from __future__ import annotations
@@ -22,14 +22,18 @@ _DEFAULT_VARIANTS = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
 
 
 class ImageIndexed(Event, frozen=True, kw_only=True):
-    """Up to version 0.5: the image is in an index, or has a further manifest if `index` is the same as `manifest`.
+    """Only in logs up to version 0.5: an index lists the image.
+
+    If `index` equals `manifest`, there is no index, and the event records an additional manifest of the image.
 
     Attributes:
         manifest: The image's manifest in that index.
-        layers: The blobs that this manifest names. Without them, the image has only the blobs with which it came first.
+        layers: The layer blobs that this manifest lists. If empty, the image has only the blobs with which it was first
+            added.
         attestations: The manifest of the attestations, followed by the blobs in it.
         platform: The image's platform with the variant that this index states, if that differs from its own.
-        better_platforms: The platforms that can run the image, but have another one in the index: arm64 for arm/v7.
+        better_platforms: The platforms that can run this image, but for which the index has a better match. For an
+            arm/v7 image, that may be arm64.
         other_entries: The other manifests of a loaded index, each followed by its blobs.
     """
 
@@ -44,12 +48,13 @@ class ImageIndexed(Event, frozen=True, kw_only=True):
 
 
 class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the old events of one image say.
+    """The names, manifests and indexes of one image, as folded from the events of versions up to 0.5.
 
     Attributes:
-        names: The targets of its names, and of its id if it came with a manifest.
-        documents: What came with each index or manifest, by the digest of that.
-        platforms: The image's platform in each further manifest, if that differs from the one with which it came first.
+        names: The target of each name of the image. The image's id is a key too, if the image arrived with a manifest.
+        documents: The manifests and indexes that were recorded together, by the digest of the top index or manifest.
+        platforms: The image's platform by the digest of an additional manifest, if it differs from the platform with
+            which the image was first added.
         blobs: All blobs that those events have named.
     """
 
@@ -60,7 +65,10 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @classmethod
     def first(cls, manifest: Descriptor | None, config: Descriptor, layers: Iterable[Descriptor]) -> LegacyRecords:
-        """Return the records of an image that came with this manifest, to which its id refers; none without one."""
+        """Return the records of a newly added image, in which the image's id refers to `manifest`.
+
+        The records are empty if `manifest` is None.
+        """
         if manifest is None:
             return cls()
         image_id = ImageID(config.digest)
@@ -69,9 +77,10 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return records.with_name(image_id, image_id, manifest.digest)
 
     def with_name(self, image_id: ImageID, name: str, digest: str) -> LegacyRecords:
-        """Add a name that refers to the document with this digest, or else to the same as the image's id.
+        """Return the records with a name added, which refers to the manifest or index with this digest.
 
-        The target is pinned, because the name has run this image even if its index had a better one.
+        If no such document is recorded, the name refers to the same digest as the image's id. The name is pinned to
+        this image, because old versions ran this image for the name even if the index had a better match for the host.
         """
         target_digest = Digest(digest) if digest in self.documents else self._digest_of_id(image_id)
         platform = self.platforms.get(Digest(digest))

@@ -1,7 +1,7 @@
 """A manifest or an index in the blob store: one stream for each digest.
 
-It is recorded once, with what it names, and stays until its last image is deleted, or a prune finds that no name
-leads to it.
+A manifest or index is recorded once, with the blobs or manifests that it lists. It stays until the last of its images
+is deleted, or until a prune finds that no image name refers to it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from engine.aggregates.values.image.target import StoredIndex, StoredManifest
 
 
 class RecordManifest(Command, frozen=True, kw_only=True):
-    """Record a manifest whose blobs are all stored, unless it is recorded."""
+    """Record a manifest whose blobs are all in the store. Does nothing if it is recorded already."""
 
     manifest: StoredManifest
 
@@ -26,7 +26,7 @@ class RecordManifest(Command, frozen=True, kw_only=True):
 
 
 class RecordIndex(Command, frozen=True, kw_only=True):
-    """Record a stored index, unless it is recorded with these entries."""
+    """Record an index that is in the store. Does nothing if it is recorded already with these entries."""
 
     index: StoredIndex
 

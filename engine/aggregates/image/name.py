@@ -1,7 +1,8 @@
-"""The name of an image: one stream for each tag and repository digest, which holds the name's target.
+"""Image names: one stream for each tag and repository digest, which records what the name refers to (its `Target`).
 
-Keys are canonical references, such as `docker.io/library/alpine:latest`. An image's id is a key too: it holds the
-target that the image keeps while it has no name. planning/image/names.py composes all changes.
+Keys are canonical references, such as `docker.io/library/alpine:latest`. An image's id can be a key too: that stream
+has the manifest or index that the image keeps while it has no name. planning/image/names.py builds all transactions
+that change names.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The ledger of the resources, such as pools and addresses, that plugins hold for a network and its endpoints.
+"""The ledger of grants: resources, such as pools and addresses, that plugins hold for a network and its endpoints.
 
-A plugin cannot be asked what it keeps, so the log remembers it. The ledger is not part of the network's stream: it
-outlives a network that is removed while its plugin is down. For a network that spans nodes, the pools and addresses are
-in the cluster's log.
+The plugin API has no call that lists what a plugin has allocated, so the log records it. The ledger is a separate
+stream, because it must outlive a network that is removed while its plugin is down. For a network that spans nodes, the
+pools and addresses are recorded in the swarm's log.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class BeginRequest(GrantCommand, frozen=True, kw_only=True):
 
 
 class ReportRequestEnded(GrantCommand, frozen=True, kw_only=True):
-    """Report that the open request has ended: with an error, or else in one transaction with `RecordGrant`."""
+    """Report that the pending request to a plugin has ended.
+
+    If it failed, `error` says why. If it succeeded, the same transaction contains `RecordGrant`.
+    """
 
     error: str = ""
 

@@ -82,7 +82,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return public, b"" if public == self else msgspec.json.encode((self.ipam_options or {}, self.options))
 
     def opened(self, decrypt: Decrypt) -> NetworkSettings:
-        """Return the settings with their complete options. They must not enter the log."""
+        """Return the settings with their secret options decrypted. Never write the result to the event log."""
         if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
         ipam_options, options = msgspec.json.decode(plaintext, type=tuple[dict[str, str], dict[str, str]])
@@ -163,12 +163,12 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
         ipv6_address: The IPv6 address that the user has requested, or "".
         seed: Random bytes for the MAC address, used if none can be derived from an address.
         ipv6: Whether the container has IPv6.
-        preferred: Addresses that it gets if they are free and the user has requested none.
-        roles: The container's roles (`ContainerState.roles`). The addresses of earlier containers with these roles are
-            the next choice.
-        avoided: The last addresses of stopped containers. They are allocated only if no other is left.
-        avoided_roles: The roles of containers that have not run yet. The addresses of earlier containers with these
-            roles are avoided too.
+        preferred: Addresses to try first, if the user has requested none.
+        roles: The names that identify the container's predecessors (`ContainerState.roles`), such as `shop/web/1`. If
+            no preferred address is free, the container gets the address that a predecessor has released.
+        avoided: The addresses that stopped containers had last. They are allocated only if no other address is free.
+        avoided_roles: The roles of other containers that have not run yet. The addresses that their predecessors have
+            released are treated like `avoided`.
     """
 
     endpoint_id: EndpointID
@@ -306,8 +306,9 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         before: The previous settings, which the kernel may still have while the network is created again.
-        assigned: An IPAM plugin has given the pools.
-        vacated: The addresses that a container has released and no other has got since, by role; oldest first.
+        assigned: The network's IPAM plugin has answered, and its pools have replaced the requested ones.
+        vacated: Released addresses that have not been allocated again, by the role (`ContainerState.roles`) of the
+            container that had them; oldest first. A replacement of that container can get them back.
     """
 
     network_id: NetworkID
@@ -490,9 +491,9 @@ def _free_mac_address(state: NetworkState, command: AllocateEndpoint, address: s
     """
     others = state.endpoints.values()
     is_derived_for_another = any(
-        other.mac_address == command.mac_address == mac_address(each, b"")
+        other.mac_address == command.mac_address == mac_address(other_address, b"")
         for other in others
-        for each in other.addresses
+        for other_address in other.addresses
     )
     if command.mac_address and not is_derived_for_another:
         return command.mac_address

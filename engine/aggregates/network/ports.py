@@ -169,7 +169,10 @@ def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Ite
 
 
 def is_free(holders: frozenset[str], host_ip: str) -> bool:
-    """Return whether an address collides with none of the holders. A wildcard collides with all of its family."""
+    """Return whether a port can be bound on `host_ip`, given the addresses (`holders`) on which it is already bound.
+
+    A wildcard address, `0.0.0.0` or `::`, conflicts with every address of the same IP version.
+    """
     family = ipaddress.ip_address(host_ip).version
     for holder in holders:
         if ipaddress.ip_address(holder).version != family:

@@ -202,7 +202,7 @@ class ClusterForked(Event, frozen=True, kw_only=True):
 
 
 class ClusterProtocolRaised(Event, frozen=True, kw_only=True):
-    """The swarm has a higher version. Nodes that do not know it are refused from now on."""
+    """The swarm's protocol version was raised. From now on, nodes that do not support this version are refused."""
 
     NAME: ClassVar[str] = "cluster.protocol_raised"
     PROTOCOL: ClassVar[int] = 2
@@ -242,9 +242,10 @@ class SwarmState(msgspec.Struct, frozen=True, kw_only=True):
         root: None before the swarm is created.
         next_root: Set during a rotation.
         managers: The nodes that should be managers.
-        history: The name given at the last fork; "" if there was none.
+        history: The name of the log's current history, which is set by each `--force-new-cluster`; "" if there was
+            none.
         term: The term in which the current leader was elected.
-        protocol: The highest version that all nodes have known at one time.
+        protocol: The swarm's protocol version. It is raised when all nodes support a higher one, and never lowered.
     """
 
     id: SwarmID

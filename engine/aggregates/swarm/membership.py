@@ -42,8 +42,10 @@ class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
         advertise: The `host:port` to which other nodes connect.
         local: The host's own IP address.
         data_path: The IP address for container traffic between nodes; "" means the advertised one.
-        requested: What the addresses were derived from; None in a log that did not record it.
-        has_data_path: Whether the host had `data_path`, which may also be the address of a router in front of it.
+        requested: The addresses as the user gave them, from which these were derived; None in a log that did not record
+            it.
+        has_data_path: Whether `data_path` was an address of one of the host's interfaces when it was chosen. It need
+            not be: it can be the address of a router in front of the host.
     """
 
     listen: str
@@ -99,10 +101,11 @@ class ReportAddresses(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
-    """Continue alone with this node's copy of the swarm's log.
+    """Make this node the only manager, continuing from its own copy of the swarm's log (`--force-new-cluster`).
 
     Attributes:
-        peer: A new Raft id. Workers may know the old one as retired, from a part of the history that is given up.
+        peer: A new Raft id for this node. The old id cannot be kept: in the part of the log that is discarded, workers
+            may have learned that it was retired.
     """
 
     at: int
@@ -235,7 +238,7 @@ class MembershipLogRewound(Event, frozen=True, kw_only=True):
 
 
 class MembershipDiskRecovered(Event, frozen=True, kw_only=True):
-    """This node's disk had been full since `full_at`, which could not be recorded then."""
+    """This node's disk has space again. It was full from `full_at` on, when no event could be written about that."""
 
     NAME: ClassVar[str] = "membership.disk_recovered"
     full_at: int

@@ -80,7 +80,7 @@ class ReportManager(NodeCommand, frozen=True, kw_only=True):
 
 
 class MoveNode(NodeCommand, frozen=True, kw_only=True):
-    """A node advertises another `host:port`, at which the managers reach it if it is one."""
+    """Record that a node advertises a new `host:port`. If it is a manager, the other managers connect to it there."""
 
     at: int
     address: str
@@ -267,9 +267,10 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def runs_tasks(self) -> bool:
-        """Whether the node's running tasks count as running.
+        """Whether tasks that were last reported as running on this node are assumed to be still running.
 
-        They also do on a node that cannot start containers, because that does not stop existing processes.
+        This is false for a node that is down, unless it is down only because its disk is full or it cannot start
+        containers. Neither of these stops existing processes.
         """
         return self.status is not NodeStatus.DOWN or self.message in (DISK_FULL, CANNOT_START)
 

@@ -88,9 +88,10 @@ class RemoveService(ServiceCommand, frozen=True, kw_only=True):
 
 
 class BeginPlan(ServiceCommand, frozen=True, kw_only=True):
-    """The first command of each plan of the leader.
+    """Begin a transaction in which the leader applies a plan for the service, such as creating tasks.
 
-    It refuses the transaction unless the service still has this `version` and `tasks_made`.
+    This is an optimistic lock: the whole transaction is refused unless the service still has this `version` and
+    `tasks_made`.
 
     Attributes:
         new_tasks: How many tasks the plan makes.

@@ -1,8 +1,8 @@
 """A task: one attempt to run a container of a service on a node. Stored in the swarm's log.
 
-The leader says what is desired of a task, and why; its node reports the phase that it has reached. Both only go
-forward: a task never runs twice, and another task takes its place. The exception is a shutdown of which the node has
-not been told yet (`provisional`).
+The leader sets a task's desired phase, with a reason, and the task's node reports the phase that it has actually
+reached. Both phases only move forward, so a task is never restarted: a new task replaces it. The one exception is a
+*provisional* shutdown, which the leader can cancel because the node has not been told about it yet.
 """
 
 from __future__ import annotations
@@ -118,7 +118,10 @@ resources as `resource:SSD` or, for a named one, `resource:GPU=uuid`.
 
 
 def container_of(task_id: str) -> ContainerID:
-    """Return the id of a task's container. A node's own log therefore tells whether the task has ever run there."""
+    """Return the id of a task's container, which is derived from the task's id.
+
+    A node can therefore look in its own log to see whether it has ever run the task.
+    """
     return ContainerID(hashlib.sha256(f"task:{task_id}".encode()).hexdigest())
 
 
@@ -281,8 +284,10 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         serial: The task's number among the tasks of its service.
         revision: The service's version when it was made.
-        slot: The number of a replica or completion, or in the global modes a node's id.
-        given_up: The service's version at which the restart policy left the slot empty after this task; else 0.
+        slot: The position in the service that the task fills: the number of a replica or of a job's completion, or a
+            node's id in the global modes.
+        given_up: If the restart policy decided not to replace this task, the service's version at that time; otherwise
+            0.
         running_at: When it was first seen running; 0 for never.
         provisional: The task was shut down because its node was lost. The node is not told until the leader has decided
             whether the node may keep the task.

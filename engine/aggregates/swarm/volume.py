@@ -90,7 +90,8 @@ class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
 class PublishVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
     """Publish a volume on a node.
 
-    Does nothing if another node has the volume under the same CSI node id, because detaching one would detach both.
+    Does nothing if the volume is already published on another node with the same CSI node id. The plugin cannot tell
+    the two nodes apart, so detaching the volume from one would detach it from both.
     """
 
     node_id: NodeID
@@ -103,7 +104,10 @@ class WithdrawVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class ReportPublication(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """Report the outcome of the plugin call that was due in `state`. Does nothing if the state has changed since."""
+    """Report the outcome of a CSI plugin call for a volume's publication on a node.
+
+    `state` is the publication's state for which the call was made. Does nothing if that state has changed since.
+    """
 
     node_id: NodeID
     serial: int
@@ -228,7 +232,7 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
     info_secrets: EncryptedValue | None = None
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ClusterVolumeState:
-        """Return the state with its complete options, mount flags and context. It must not enter the log."""
+        """Return the state with its options, mount flags and context decrypted. Never write it to the event log."""
         settings = self.settings
         info = self.info
         if self.settings_secrets is not None:

@@ -63,7 +63,10 @@ class ReportRecovered(DaemonCommand, frozen=True, kw_only=True):
 
 
 class ReportSupervisorLost(DaemonCommand, frozen=True, kw_only=True):
-    """Reported once for each container that was lost with the supervisor. One loss appends one event."""
+    """Report that the supervisor process has died.
+
+    Each affected container reports this. Reports within `SAME_LOSS_NS` of the recorded loss append no further event.
+    """
 
     at: int
 

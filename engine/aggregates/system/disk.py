@@ -1,4 +1,4 @@
-"""The engine's disks: which folders lie on other ones, and what it has deleted to keep space free.
+"""The engine's disks: which folders of the data root are on other disks, and what was deleted to free space.
 
 One stream, `disk:host`. Removed images, build results and files kept for undo also have events in their own streams.
 """
@@ -22,14 +22,15 @@ REACTOR = "disk"
 
 
 class FreeingStep(enum.Enum):
-    """What is deleted to free space, in this order.
+    """The kinds of data that the engine deletes when disk space is low, in the order in which it deletes them.
 
     Attributes:
-        KEPT_LAYERS: Layers that undo keeps of images which a registry had.
+        KEPT_LAYERS: The layers of removed images that are kept for `docker undo`, if the images came from a registry or
+            were pushed to one.
         BUILD_CACHE: Results of build steps, build contexts and cache mounts.
         ROTATED_OUTPUT: Rotated log files of containers.
         UNUSED_IMAGES: Images that were pulled, and not used for a long time.
-        KEPT_FILES: All other files that undo keeps.
+        KEPT_FILES: All other files of removed objects that are kept for `docker undo`.
     """
 
     KEPT_LAYERS = "kept-layers"
@@ -73,7 +74,8 @@ class PlacementChanged(Event, frozen=True, kw_only=True):
 
     Attributes:
         path: The folder, relative to the data root.
-        placement: None if its volume was removed, or if a person has accepted that its disk is gone.
+        placement: How the folder is mounted or linked. None if the engine no longer expects a mount or link there,
+            because the folder's volume was removed, or because a user has confirmed that its disk is gone.
     """
 
     NAME: ClassVar[str] = "disk.placement_changed"
@@ -107,7 +109,12 @@ class SpaceFreed(Event, frozen=True, kw_only=True):
 
 
 class DiskState(msgspec.Struct, frozen=True, kw_only=True):
-    """The bytes that all steps have freed, and the mounts and links by their paths in the data root."""
+    """The state of the engine's disks.
+
+    Attributes:
+        freed_bytes: The total size of what the engine has deleted to free space.
+        placements: The folders that are mount points or symbolic links, by their paths relative to the data root.
+    """
 
     host: str
     freed_bytes: int = 0
@@ -119,7 +126,7 @@ def evolve(state: DiskState, event: OutputDiscardRequested | SpaceFreed | Placem
         case SpaceFreed():
             return replace(state, freed_bytes=state.freed_bytes + event.freed_bytes)
         case PlacementChanged():
-            placements = {path: each for path, each in state.placements.items() if path != event.path}
+            placements = {path: placement for path, placement in state.placements.items() if path != event.path}
             if event.placement is not None:
                 placements[event.path] = event.placement
             return replace(state, placements=placements)

@@ -72,7 +72,10 @@ class DriftLeft(Event, frozen=True, kw_only=True):
 
 
 class DriftEnded(Event, frozen=True, kw_only=True):
-    """Differences are gone: somebody else repaired them, or an engine that crashed before it reported that."""
+    """These differences no longer exist, although no repair was recorded.
+
+    Either somebody else repaired them, or the engine did and crashed before it could record that.
+    """
 
     NAME: ClassVar[str] = "drift.ended"
     at: int

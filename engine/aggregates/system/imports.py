@@ -69,18 +69,22 @@ class ReportImport(Command, frozen=True, kw_only=True):
 
 
 class ImportProgressed(Event, frozen=True, kw_only=True):
-    """An import from Docker has begun, gone on, or ended.
+    """An import from Docker has begun, made progress, or ended. The lists and maps add to those of earlier events.
 
     Attributes:
-        unfinished: The subcommand of `ishmaeld` that continues it. With "", it has ended, and no name stays reserved.
-        reserved: Further objects that are to be imported, such as `volume data`.
-        released: Objects that have been imported, or will not be.
-        added: Further objects that are only copies of Docker's. A migration may remove them until they are used.
-        imported: Further objects whose import is complete, each with the version that Docker had; "" if it is unknown.
-        left_behind: Further objects that stay in Docker's data root with the user's consent.
-        runs: The number of starts of containers so far, by id. A container with more starts has been used since.
-        fingerprints: Digests of the files of volumes, by name. A volume with another digest has been used since.
-        resets: What earlier events have recorded no longer applies.
+        unfinished: The `ishmaeld` subcommand that continues the import. "" means that the import has ended, which
+            releases all reserved names.
+        reserved: Objects that are still to be imported, such as `volume data`. Their names are reserved.
+        released: Objects whose names are no longer reserved, because they have been imported or will not be.
+        added: Objects that the import created as copies of Docker's. A migration may remove them again as long as they
+            have not been used here.
+        imported: Objects whose import is complete, each with the version of the object in Docker; "" if it is unknown.
+        left_behind: Objects that stay in Docker's data root with the user's consent.
+        runs: How often each container had been started when this was recorded, by id. A higher count later means that
+            the container has been used since.
+        fingerprints: A digest of each volume's files, by name. A different digest later means that the volume has been
+            used since.
+        resets: Discard everything that earlier events have recorded, before applying this one.
     """
 
     NAME: ClassVar[str] = "import.progressed"

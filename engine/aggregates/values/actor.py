@@ -17,7 +17,7 @@ _PROCESS = regexp.compile(
 
 
 class ActorKind(enum.Enum):
-    """The value is the prefix of the stored text."""
+    """The kind of an actor. Each value is the prefix of the actor's text in the log, such as `tls:` in `tls:carol`."""
 
     PROCESS = "uid="  # uid=0 gid=0 pid=412 user=root login=carol parent=cleanup.sh exe=/usr/bin/docker
     TCP = "tcp:"  # tcp:127.0.0.1:5333
@@ -35,10 +35,10 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
         port: The port of a TCP client.
         container_id: The short id of the process's container.
         is_unidentified: The engine could not tell whether the process runs in a container.
-        login: The user who started the session, if that is another one (sudo).
+        login: The user who logged in, if that differs from the process's user, as with sudo.
         parent: The script or program that has run the process.
         exe: The path of its program.
-        forwarded_for: The address that the process has named as its own client. That is only its claim.
+        forwarded_for: The client address on whose behalf the process says it acts. The engine does not verify it.
     """
 
     kind: ActorKind
@@ -63,7 +63,10 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def program(self) -> str:
-        """The file name of its program, or "". Older logs have the space unescaped."""
+        """The file name of the process's executable, such as `docker`, or "".
+
+        The kernel's suffix ` (deleted)` is removed. Its space is escaped in current logs, and unescaped in older ones.
+        """
         return (self.exe or "").removesuffix(r"\x20(deleted)").removesuffix(" (deleted)").rpartition("/")[2]
 
 

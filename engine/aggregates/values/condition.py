@@ -31,7 +31,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
         remedy: What to do, as full sentences.
         since: When it was first noticed, in ns. Checks leave it 0.
         stops_containers: Whether no container can start meanwhile. A node of a swarm then gets no tasks.
-        revision: If it changes, the condition is raised again, because it has another cause.
+        revision: A number that changes when the problem gets a different cause. The condition is then raised again.
     """
 
     kind: str

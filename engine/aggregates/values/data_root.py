@@ -25,9 +25,9 @@ class DataFolder(enum.StrEnum):
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How a path of the data root leads to another place: it is a mount point or a symbolic link.
+    """The fact that a path in the data root is a mount point or a symbolic link, and so may be on another disk.
 
-    It names no device, because device numbers change with a boot.
+    The device is not recorded, because device numbers can change with a reboot.
 
     Attributes:
         link_disk: For a link, the mount point of the file system that holds its target. "" for a mount.
@@ -39,7 +39,12 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"a link to the file system at {self.link_disk}" if self.link_disk else "a mount"
 
     def is_lost(self, present: Placement | None) -> bool:
-        """Return whether the path now leads to what its disk used to cover. None stands for neither mount nor link."""
+        """Return whether the disk that this placement recorded is no longer mounted.
+
+        `present` is the path's placement now, or None if the path is neither a mount point nor a link any more, which
+        counts as lost. A link's disk is also lost if the link's target is now on a file system that is mounted further
+        up.
+        """
         if present is None:
             return True
         return PurePosixPath(present.link_disk) in PurePosixPath(self.link_disk).parents

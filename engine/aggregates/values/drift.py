@@ -48,7 +48,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def consent_advice(self) -> str:
-        """How a person has a difference repaired that needs consent."""
+        """The advice for a difference with `needs_consent`: the command that repairs it, and what that command does."""
         effect = "deletes it for good" if self.deviation is Deviation.STRAY else "goes on without it"
         return f"`ishmaeld doctor --repair {shlex.quote(self.subject)}` {effect}"
 

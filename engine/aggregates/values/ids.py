@@ -35,9 +35,10 @@ SCRATCH_PREFIX = "scratch"
 
 
 def scratch_id(process_id: str) -> ContainerID:
-    """Return the name of the files of a process that is no container, such as a build step.
+    """Return a pseudo container id for the files of a process that is not a container, such as a build step.
 
-    The log has no container for them, so the name tells recovery that they hold nobody's data.
+    The id begins with `scratch`. The log has no container with this id, and the prefix tells crash recovery that the
+    files hold no user data.
     """
     return ContainerID(SCRATCH_PREFIX + process_id[len(SCRATCH_PREFIX) :])
 

@@ -59,7 +59,10 @@ def _snapshot_entries(labels: Mapping[str, str]) -> list[str]:
 
 
 def check_volume_labels(labels: Mapping[str, str]) -> None:
-    """Raise Rejected(INVALID) for a mistyped name, because the API has no warnings for a new volume."""
+    """Raise Rejected(INVALID) if a volume has an unknown label that begins with `ishmael.`.
+
+    A container only gets a warning for that, but the API cannot return warnings when it creates a volume.
+    """
     for name in _unknown(labels, _OF_VOLUMES):
         raise Rejected(Reason.INVALID, f"unknown label {name} for a volume: use {KEEP_LABEL}")
 

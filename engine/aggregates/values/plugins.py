@@ -25,7 +25,10 @@ class _Part(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Setting(_Part, frozen=True):
-    """Something in a plugin's configuration. `settable` has the fields that `docker plugin set` may change."""
+    """A named item in a plugin's configuration, such as an environment variable.
+
+    `settable` lists the item's fields that `docker plugin set` may change.
+    """
 
     name: str = ""
     description: str = ""

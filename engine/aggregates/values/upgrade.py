@@ -21,9 +21,10 @@ class ExitCode(enum.IntEnum):
 
 
 class Baseline(enum.Enum):
-    """What a container did before an upgrade. The upgrade is kept only if its service does at least as well.
+    """How well a container worked before an upgrade. The upgrade is kept only if its service works at least as well.
 
-    SUCCEEDED and FAILED mean that it had ended by itself, and CRASHING that its restart policy kept starting it.
+    SUCCEEDED and FAILED mean that the container had exited on its own. CRASHING means that its restart policy kept
+    restarting it.
     """
 
     WORKING = "working"
@@ -93,7 +94,8 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         since: When the tag was first seen with this digest, in ns.
-        waiting_since: Since when the tag has only had digests that the project has not run, in ns.
+        waiting_since: When the tag first pointed to a digest that the project does not run, in ns. Unlike `since`, it
+            is not reset if the tag moves on to yet another such digest.
     """
 
     digest: str
@@ -105,10 +107,10 @@ class Omission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An update that a run of `docker upgrade` leaves out, or a reason for which it refuses to update anything.
 
     Attributes:
-        key: Identifies the reason from one run to the next, such as `held web`, so that it is sent only once.
+        key: Identifies the reason across runs, such as `held web`, so that users are notified of it only once.
         text: What is not updated, and why. It is a sentence without its full stop.
         advice: What the user can do, as full sentences; "" if it is enough to wait.
-        is_warning: It raises the condition `upgrade`.
+        is_warning: The engine also reports the omission as a warning: a `Condition` of the kind `upgrade`.
     """
 
     key: str
@@ -124,9 +126,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         lines: The message. The first line has the result, and fits a phone's notification.
         details: Further sentences, which only the terminal and `docker why` show.
-        warning: The cause of the warning `upgrade`, without its full stop; "" for none.
-        reasons: The keys of what was left out or refused. A later run with no other reasons sends no message.
-        is_news: Webhooks send the message.
+        warning: The `cause` of the warning to raise, which is a `Condition` of the kind `upgrade`; "" for no warning.
+        reasons: The `Omission.key` of each update that was skipped or refused. A later run that has no new reasons
+            sends no notification.
+        is_news: The message is to be sent to webhooks.
         is_urgent: The message says that something must be done.
         container_id: The container that has failed first, or "".
     """
@@ -143,14 +146,17 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Breakage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A failure that an upgrade or a rollback has left behind. It is the error `upgrade` for as long as it lasts.
+    """A failure that remains after an upgrade or a rollback has ended.
+
+    While it lasts, the engine reports it as an error: a `Condition` of the kind `upgrade`.
 
     Attributes:
         cause: What does not work, as a sentence without its full stop.
         remedy: What to do, as full sentences.
         container_ids: The failed containers. The error ends when a client has removed or replaced them all.
         members: The checked containers from before the failure. The error also ends when their services work again.
-        number: The first upgrade that has failed and was not rolled back; 0 if the old version has failed.
+        number: The number of the first upgrade that failed and was not rolled back; 0 if it is the old version that has
+            failed.
     """
 
     cause: str

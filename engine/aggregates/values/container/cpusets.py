@@ -28,7 +28,7 @@ def numbers(text: str) -> frozenset[int]:
 
 
 def ranges(cpus: Collection[int]) -> str:
-    """Format numbers as such a list."""
+    """Format numbers in the kernel's list syntax: {0, 1, 2, 4} becomes `0-2,4`."""
     spans: list[list[int]] = []
     for number in sorted(cpus):
         if spans and number == spans[-1][1] + 1:

@@ -253,9 +253,10 @@ def patched(text: str, old: str, new: str) -> str:
 
 
 def relinked(text: str, alias: str, records: Sequence[tuple[str, str]]) -> str:
-    """Replace the lines of a linked container in /etc/hosts by these records of address and names.
+    """Return the text of /etc/hosts with the lines of one linked container replaced by `records`.
 
-    Its lines are those with at least two names, the first of which is its alias. All other lines stay.
+    Each record is (address, names). A line belongs to the linked container if it has at least two names and the first
+    one is `alias`. All other lines stay.
     """
     new_lines = [f"{address}\t{names}" for address, names in records]
     lines: list[str] = []

@@ -45,7 +45,7 @@ class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):
-    """A container's health. `log` has the last five results that changed something."""
+    """A container's health. `log` has the last five probe results that were recorded; not every probe is."""
 
     status: HealthStatus = HealthStatus.NONE
     failing_streak: int = 0

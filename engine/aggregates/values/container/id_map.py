@@ -101,17 +101,17 @@ def with_owner(
 ) -> IdMap:
     """Return the mapping of an `idmap` bind, from the ids that processes see to those on disk.
 
-    The user is mapped to the owner. No other id writes as the root of either side, so that nobody can create a setuid
-    program or file capabilities of root. In particular the two ids are not swapped: if the user is root, a process
-    with the owner's id would then write as root.
+    The container's user is mapped to the owner of the files. No other id is mapped to the host's root, so that nobody
+    can create a setuid-root program or set file capabilities. For that reason the two ids are not simply swapped: if
+    the user were root, a process with the owner's id would then write files as root.
 
     Args:
         id_map: The mapping of all other ids.
         owner: The uid and gid of the bind's source on disk.
-        user: The uid and gid that get the owner's files.
+        user: The uid and gid in the container to which the owner's files appear to belong.
         root: The uid and gid of the container's root.
-        maps_root: Root writes as `NOBODY`, which is the same for every container, as with NFS. Otherwise it cannot
-            create files, unless it is the user.
+        maps_root: Map the container's root to `NOBODY` on disk, like `root_squash` in NFS. That id is the same for all
+            containers. Without this, root cannot create files in the bind, unless root is `user`.
     """
 
     def mapped(ranges: tuple[IdRange, ...], kind: int) -> tuple[IdRange, ...]:
@@ -121,7 +121,9 @@ def with_owner(
         taken_on_disk = [0, *(id_range.outside for id_range in result)]
         for id_range in ranges:
             offset = id_range.outside - id_range.inside
-            holes = ((hole, hole + 1) for hole in (user[kind], root[kind], *(each - offset for each in taken_on_disk)))
+            holes = (
+                (hole, hole + 1) for hole in (user[kind], root[kind], *(disk_id - offset for disk_id in taken_on_disk))
+            )
             spans = _without([(id_range.inside, id_range.inside + id_range.size)], holes)
             result += (IdRange(start, start + offset, end - start) for start, end in spans)
         return tuple(sorted(result))

@@ -28,8 +28,9 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         propagation: The propagation mode of a bind; `rprivate` by default.
         anonymous: The mount named no source, so `rm -v` removes its volume. A mount that names a volume is never
             anonymous, even if the engine once chose that name. `--volumes-from` passes this on.
-        is_attached_at_start: `--volumes-from` has copied a mount of `Binds` or `Mounts`. dockerd attaches the volume
-            of such a copy at the first start, and until then `rm -v` leaves it.
+        is_attached_at_start: The mount is an anonymous volume that `--volumes-from` copied from another container's
+            `Binds` or `Mounts`. dockerd attaches such a volume only at the first start, so `rm -v` does not remove it
+            if the container was never started.
         copy_up: Copy the image's files into the volume if it is empty.
         read_only_non_recursive: Mounts below a read-only bind stay writable.
         idmap: The owner of a bind's source is mapped to the container's user.

@@ -39,7 +39,10 @@ class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def implies_no_label(host: HostConfig) -> bool:
-    """Return whether a container has `label=disable` without asking for it."""
+    """Return whether `label=disable` is implied for a container that has no `label` option.
+
+    It is for a privileged container, and for one in the host's PID or IPC namespace.
+    """
     return not security_options(host, "label") and (host.privileged or "host" in (host.pid_mode, host.ipc_mode))
 
 

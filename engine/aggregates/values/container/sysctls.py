@@ -12,7 +12,10 @@ _SWAP = str.maketrans("./", "/.")
 
 
 def dotted(name: str) -> str:
-    """`net/ipv4/conf/eth0.100/forwarding` is `net.ipv4.conf.eth0/100.forwarding`."""
+    """Return a sysctl name with dots as separators.
+
+    For example, `net/ipv4/conf/eth0.100/forwarding` becomes `net.ipv4.conf.eth0/100.forwarding`.
+    """
     first = next((character for character in name if character in "./"), ".")
     return name if first == "." else name.translate(_SWAP)
 
@@ -21,7 +24,8 @@ def sysctl_path(name: str) -> str:
     """Convert `net.ipv4.conf.eth0/100.forwarding` to `/proc/sys/net/ipv4/conf/eth0.100/forwarding`.
 
     Raises:
-        Rejected: INVALID for a name that leaves its directory. `net.//.kernel.core_pattern` is the host's.
+        Rejected: INVALID if the path would have an empty, `.` or `..` component. For example,
+            `net.//.kernel.core_pattern` would become `net/../kernel/core_pattern`, which is a setting of the host.
     """
     path = name.translate(_SWAP)
     if any(part in ("", ".", "..") for part in path.split("/")):

@@ -17,15 +17,18 @@ class Requester(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The first start of a container, its last trouble, and its last stop. Times are in ns, and 0 means never.
+    """A summary of a container's first start, last problem and last stop. Times are in ns, and 0 means never.
 
     Attributes:
-        first_started_at: Its first start since it was created, or since the host has ended its process.
-        last_exit_at: Its last exit whose time is known. That of a process which a power cut has ended is not.
-        trouble: What has last gone wrong, such as "has exited with code 1".
-        troubled_at: When that trouble began.
-        relieved_at: When a start, a stop or a passed health check ended it; 0 while it lasts.
-        failing_since: When its present series of troubles began. A client's start or stop, and a boot, end a series.
+        first_started_at: The container's first start. It is reset when an engine shutdown or a failure of the host ends
+            the container.
+        last_exit_at: The last exit whose time is known. The time is unknown if, for example, a power cut ended the
+            process.
+        trouble: A description of the last problem, such as "has exited with code 1".
+        troubled_at: When that problem began.
+        relieved_at: When a start, a stop or a passed health check ended that problem; 0 while it lasts.
+        failing_since: When the current series of problems began. A start or stop by a client ends a series, and so does
+            a boot.
         stopped_by: The last request to stop or signal its last run. A shutdown of the engine is no such request.
     """
 
@@ -51,5 +54,5 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return replace(self.relieved(at), failing_since=0)
 
     def is_failing(self, now_ns: int) -> bool:
-        """Return whether the container is in trouble, or has not been well for `RECOVERY_NS` since."""
+        """Return whether the container has a problem now, or recovered from one less than `RECOVERY_NS` ago."""
         return self.failing_since > 0 and (not self.relieved_at or now_ns - self.relieved_at < RECOVERY_NS)

@@ -107,9 +107,10 @@ class ImageIndex(msgspec.Struct, frozen=True, kw_only=True):
     entries: tuple[IndexEntry, ...]
 
     def stored_as(self, blob: Descriptor, manifests: Sequence[StoredManifest]) -> StoredIndex:
-        """Return the record of this index, given the blob that contains it, and the manifests that arrive with it.
+        """Return the `StoredIndex` to record for this index, given its blob and the manifests that are stored with it.
 
-        One that the index does not list gets an entry too: the engine has written it in place of a false one.
+        A manifest in `manifests` gets an entry even if the index does not list it. That happens when the engine has
+        written the manifest as a substitute for an incorrect one.
         """
         arriving = dict.fromkeys(manifest.descriptor.digest for manifest in manifests)
         entries = [

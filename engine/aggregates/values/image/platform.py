@@ -103,11 +103,13 @@ def rank(platform: Platform | None, host: Platform) -> int:
 
 
 def entry_rank(stated: Platform | None, own: Platform | None, wanted: Platform, *, is_only_entry: bool) -> int:
-    """Return how well an entry of an index fits a platform, as `rank` does. Pulls, loads and runs all choose by this.
+    """Return how well an entry of an index fits a platform, on the scale of `rank`: 0 is the best.
+
+    Pulls, loads and runs all use this function to choose an image.
 
     Args:
-        stated: The platform that the index states for the entry. If there is one, nothing else counts.
-        own: The platform in the image's configuration, if that is known. It counts only for the only image of an index.
+        stated: The platform that the index states for the entry. If it is given, `own` is ignored.
+        own: The platform in the image's configuration, if known. It is used only with `is_only_entry`.
         wanted: The platform to choose for.
         is_only_entry: The index has no other image, or there is no index.
     """

@@ -46,12 +46,12 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
 
     @property
     def repository(self) -> str:
-        """`docker.io/library/alpine`."""
+        """The full name without tag and digest, such as `docker.io/library/alpine`."""
         return f"{self.domain}/{self.path}"
 
     @property
     def familiar_name(self) -> str:
-        """`alpine`, `user/app`, `127.0.0.1:5000/a/b`."""
+        """The short name that Docker displays, without tag and digest: `alpine`, `user/app` or `127.0.0.1:5000/a/b`."""
         if self.domain != DEFAULT_DOMAIN:
             return self.repository
         head, _, rest = self.path.partition("/")

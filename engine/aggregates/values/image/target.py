@@ -15,14 +15,16 @@ from engine.aggregates.values.image.platform import Platform
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What one name refers to.
+    """What an image name refers to, and how an image is chosen if that is an index with several.
 
     Attributes:
         digest: The digest of an index, a manifest or a configuration.
-        image_id: The image with which the name came. It is chosen among images that fit the host equally well.
-        is_pinned: That image is chosen even if the index has a better one here, as for a tag that was given to an id.
-        without: The images that `docker rmi --platform` has taken from this name, even if they are here.
-        platform: For a manifest, what an index would state. Set by undo if the index is gone, and for names from 0.5.
+        image_id: The image for which the name was created. It is preferred among images that fit the host equally well.
+        is_pinned: Always choose `image_id`, even if the index has a local image that fits the host better. This is set,
+            for example, when a user tags an image by its id.
+        without: The images that `docker rmi --platform` has removed from this name. They may still be in the store.
+        platform: If `digest` is a manifest, the platform that an index would state for it. It is set when `docker undo`
+            restores a name whose index is gone, and for names from version 0.5.
     """
 
     digest: Digest
@@ -33,7 +35,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def image_alone(image_id: ImageID) -> Target:
-    """Return the target of an image without any manifest. A push or a save writes one for it."""
+    """Return the `Target` for an image that has no manifest. A push or a save generates a manifest for it."""
     return Target(digest=Digest(image_id), image_id=image_id)
 
 
@@ -51,7 +53,7 @@ class StoredManifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A manifest that an index lists, and that need not be here.
+    """An entry of an index. The manifest that it refers to may be missing from the local store.
 
     Attributes:
         platform: The platform that the index states, if any.
@@ -76,7 +78,7 @@ class StoredIndex(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Documents(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Some indexes and manifests."""
+    """A collection of stored indexes and manifests. "Document" is the common term for both."""
 
     indexes: tuple[StoredIndex, ...] = ()
     manifests: tuple[StoredManifest, ...] = ()

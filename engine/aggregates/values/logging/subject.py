@@ -81,7 +81,7 @@ def file_attributes(subject: LogSubject) -> dict[str, str]:
     """Return the attributes of every entry in a log file: the result of `attributes`, and the tag if the option is set.
 
     Raises:
-        ValueError: An option is invalid, or they are too large.
+        ValueError: An option is invalid, or the tag and the attributes together exceed `FILE_ATTRIBUTES_BYTES_MAX`.
     """
     selected = attributes(subject)
     tag_text = tag(subject, "") if subject.config.get("tag") else ""

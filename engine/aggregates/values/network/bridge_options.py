@@ -44,6 +44,9 @@ def is_routed(options: Mapping[str, str], version: int) -> bool:
 
 
 def needs_gateway(options: Mapping[str, str], version: int, *, internal: bool) -> bool:
-    """Whether the host has an address of this family on the bridge, to which containers have a route."""
+    """Return whether the bridge needs a gateway address of this IP version (4 or 6).
+
+    Only an internal network can do without one: in the gateway mode `isolated`, or for IPv4 with `INHIBIT_IPV4`.
+    """
     inhibited = version == 4 and options.get(INHIBIT_IPV4, "") in TRUE
     return not (internal and (inhibited or options.get(GATEWAY_MODES[version], "") == "isolated"))

@@ -67,7 +67,7 @@ VXLAN_BYTES, _WIREGUARD_BYTES, _IPV6_EXTRA_BYTES = 50, 60, 20
 
 
 class Available(msgspec.Struct, frozen=True, kw_only=True):
-    """The network drivers and IPAM drivers that a new network can have, by name."""
+    """The network drivers and IPAM drivers that are available for creating a network, by name."""
 
     drivers: Mapping[str, NetworkDriver]
     ipams: frozenset[str] = frozenset({DEFAULT_IPAM, NULL_IPAM})

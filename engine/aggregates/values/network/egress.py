@@ -93,8 +93,8 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
         Args:
             address: Where the connection goes.
             port: The destination port.
-            is_remote: Whether the address is that of one other machine.
-            is_named: Whether an allowed name has resolved to it.
+            is_remote: Whether the address is a unicast address of another machine.
+            is_named: Whether a host name that the list allows has resolved to this address.
             is_public: Whether it belongs to the internet, as seen from this host (public_addresses.py).
         """
         ranges = [ipaddress.ip_network(entry.host) for entry in self._entries_for(port) if not entry.is_name]
@@ -109,7 +109,7 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Action(enum.Enum):
-    """What a container has done.
+    """The kind of outgoing traffic that an `Attempt` counts.
 
     Attributes:
         REFUSED: The container tried to reach a destination that is not in its list.
@@ -123,10 +123,11 @@ class Action(enum.Enum):
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """How often a container has done the same thing in one run.
+    """A counter of outgoing traffic: how often a container did `action` with `target` during one run.
 
     Attributes:
-        target: `HOST:PORT`, followed by `/udp` for UDP; or the name of a look-up. "" stands for all other targets.
+        target: `HOST:PORT`, followed by `/udp` for UDP; or the host name of a DNS look-up. "" is the sum of all targets
+            beyond `TARGETS_MAX`.
     """
 
     action: Action
@@ -225,9 +226,9 @@ def merged(known: Sequence[Attempt], increased: Sequence[Attempt]) -> tuple[Atte
 
 
 def is_news(known: Sequence[Attempt], increased: Sequence[Attempt]) -> bool:
-    """Whether the counts are worth an event: there is a new target, or the total has doubled.
+    """Return whether increased counts are worth a new event: there is a new target, or the total has at least doubled.
 
-    Both happen only a bounded number of times in a run.
+    Either can happen only a limited number of times in a run, so a container cannot flood the log.
     """
     after = merged(known, increased)
     total_before, total_after = (sum(attempt.count for attempt in attempts) for attempts in (known, after))

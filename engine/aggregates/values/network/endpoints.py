@@ -109,8 +109,8 @@ class PortRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container's request to be on a network.
 
-    Until the container has joined, the attachment follows the name. Afterwards it stays with that network, as in moby
-    (`getNetworkID`).
+    Until the container first joins, the network is looked up by `name`, so it may be recreated in between. Afterwards
+    the attachment is bound to that network's id, as in moby (`getNetworkID`).
 
     Attributes:
         name: The network's name as the user gave it, or else the network's own.

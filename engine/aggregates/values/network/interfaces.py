@@ -29,9 +29,10 @@ class HostRoute(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_reserved(self) -> bool:
-        """Whether no automatic subnet may overlap the destination, because the host is attached to it.
+        """Whether automatically chosen subnets must avoid this route's destination, because the host is directly on it.
 
-        A route through a gateway says little about which of its addresses are in use: a VPN may route all of them.
-        Source: moby libnetwork/netutils (`InferReservedNetworks`), which also leaves out IPv6 and 0.0.0.0/N.
+        Routes through a gateway do not count, because they say little about which addresses are in use: a VPN may route
+        all of them. IPv6 routes and 0.0.0.0/N do not count either. Source: moby libnetwork/netutils
+        (`InferReservedNetworks`).
         """
         return not (self.has_gateway or ":" in self.destination or self.destination.startswith("0.0.0.0/"))

@@ -269,7 +269,7 @@ def choose_address(
         pools: The pools to choose from: at least one, all of one family.
         taken: The allocated addresses.
         preferred: The addresses to try first. Any that the pools cannot allocate is skipped.
-        avoided: Addresses that count as the lowest free one only if no other is left.
+        avoided: Addresses to skip in the search for the lowest free one, unless no other address is free.
 
     Raises:
         Rejected: UNAVAILABLE if no address is left.

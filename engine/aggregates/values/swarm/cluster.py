@@ -129,8 +129,8 @@ class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
 class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a swarm. The defaults are those of a new one.
 
-    Of the Raft settings, only the two below have an effect. The others are stored and shown: all segments are kept, and
-    an election takes ten ticks of a tenth of a second.
+    Of the Raft settings, only the two under Attributes have an effect. The others are only stored and shown by inspect:
+    the engine always keeps all archived segments, and its election timeout is always ten ticks of 0.1 s.
 
     Attributes:
         snapshot_interval: The number of events in one archived segment.
@@ -161,12 +161,12 @@ class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The end of the old history at `--force-new-cluster`.
+    """The place in the swarm's log at which `--force-new-cluster` ended the old history and began a new one.
 
     Attributes:
-        seal: The chain hash at `position`, in hexadecimal.
-        uncertain_from: The first event that was kept although it was not known to be committed; `position` + 1 if
-            there is none.
+        seal: The log's chain hash at `position`, the last event of the old history, in hexadecimal.
+        uncertain_from: The position of the first event that was kept although Raft was not known to have committed it;
+            `position` + 1 if there is none.
     """
 
     position: int = 0
@@ -230,8 +230,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
     """A node's description of itself.
 
     Attributes:
-        plugins: The type and the name of each.
-        trust: The root that has signed its certificate.
+        plugins: The node's plugins, each as (type, name).
+        trust: The root certificate that has signed the node's certificate.
         data_address: The IP address for the traffic of containers.
         generic_resources: Amounts by kind. A named resource has a key such as `GPU=name`, and the amount 1.
     """

@@ -69,11 +69,11 @@ class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
-    """A port that every node answers.
+    """A port that is published in the routing mesh, so that every node accepts connections on it.
 
     Attributes:
         local: The endpoints of this node's tasks on the gateway bridge, each with its target port.
-        remote: How many tasks each other node has, by its number.
+        remote: The number of tasks behind this port on each other node, by `DataPeer.number`.
     """
 
     protocol: str
@@ -92,9 +92,9 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         bridge: The name of the gateway bridge.
         subnet: The subnet of the gateway bridge, in CIDR notation.
-        hidden: Subnets of clients whose address may mean another host where the task runs. Tasks see this node's
-            address instead.
-        ipv6_ports: The ports with only those tasks that answer IPv6; None if no node has IPv6.
+        hidden: Client subnets and addresses whose source address is replaced by this node's (SNAT), because on the
+            task's node the same address could belong to a different host.
+        ipv6_ports: Like `ports`, but each with only the tasks that accept IPv6; None if no node has IPv6.
         bridge_has_ipv6: Whether the user has given the gateway bridge an IPv6 subnet.
     """
 

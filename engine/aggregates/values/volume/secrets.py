@@ -22,7 +22,7 @@ PUBLIC_OPTIONS = frozenset({"type", "size", PLUGIN})
 
 
 class VolumeSecrets(msgspec.Struct, frozen=True):
-    """The unmasked values of the volume's fields with the same names."""
+    """The complete `options` and `mount_options` of a volume, including secret values. They are stored encrypted."""
 
     options: Options
     mount_options: Options | None
