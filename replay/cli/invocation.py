@@ -38,7 +38,7 @@ class UsageError(ValueError):
 
 
 class Invocation:
-    """One run of `replay`, directed at one of its logs.
+    """The context of one run of `replay`: its arguments, its open logs, and the log that is currently selected.
 
     Attributes:
         sources: All logs. Positions on the command line refer to the first.
@@ -69,11 +69,11 @@ class Invocation:
         raise NotFoundError("only managers have the log of a swarm: specify a manager's data root with --log")
 
     def in_any_log(self, query: Callable[[Invocation], T]) -> T:
-        """Return the result of a query for the first log that has its object.
+        """Run a query on each log in turn, and return the first result for which it does not raise NotFoundError.
 
         Raises:
-            NotFoundError: No log has it. An error with a reason, such as an ambiguous name, is preferred to an
-                UnknownNameError.
+            NotFoundError: The query failed on every log. A specific error, such as an ambiguous name, is raised in
+                preference to an UnknownNameError.
         """
         errors = []
         for invocation in self.per_log:
@@ -85,7 +85,7 @@ class Invocation:
 
     @cached_property
     def log_end(self) -> int:
-        """The time (ns) of the last event if no log grows any longer, else 0."""
+        """The time (ns) of the newest event of all logs; 0 if any log is empty or still being written."""
         ends = [end_of(source.reader) for source in self.sources]
         return max(ends) if all(ends) else 0
 

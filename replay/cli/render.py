@@ -58,7 +58,7 @@ def console() -> Console:
 
 
 def log_line(out: Console, recorded: Recorded, names: Labeller, prefix: str = "") -> None:
-    """Print an event with its position and whole actor, after `prefix`, the padded name of its log."""
+    """Print one event in full: position, time, object, sentence and actor. `prefix` is the padded name of its log."""
     sentence = with_node_names(event_sentences.sentence(recorded), names.label)
     out.print(
         f"[magenta]{escape(prefix)}[/][dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
@@ -68,7 +68,7 @@ def log_line(out: Console, recorded: Recorded, names: Labeller, prefix: str = ""
 
 
 def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime, prefix: str = "") -> None:
-    """Print an event with a person's name, and without ids where there are names."""
+    """Print one event in short form: time, object, sentence and, unless the engine caused it, who did."""
     actor = recorded.cause.actor
     label = with_short_ids(names.label(recorded.stream)).removeprefix("container ")
     if recorded.kind != "node":  # hosts often have the same name
@@ -261,7 +261,7 @@ def rebuilt(out: Console, build: Rebuilt) -> None:
 
 
 def heads_compared(out: Console, heads: Sequence[Head]) -> None:
-    """Print the heads with which a log was compared."""
+    """Print one line for each head (a saved position and chain hash) against which the log was verified."""
     for head in heads:
         when = f", {clock_time(head.time_ns)}" if head.time_ns else ""
         by = f"signed by {escape(head.signer)}" if head.signer else "unsigned"

@@ -50,7 +50,7 @@ _INTERRUPTIONS = (image.ImageRemoveRequested, transfer.TransferInterrupted)
 
 
 def mentioned(event: Event) -> frozenset[str]:
-    """Return the content that an event names."""
+    """Return the digests of all blobs and layers that an event refers to."""
     match event:
         case image.ImageAdded():
             parts = [part.digest for part in (event.config, event.manifest) if part is not None]

@@ -15,7 +15,10 @@ from replay.output.local_time import LocalTime
 
 
 def shortage(events: Sequence[Recorded]) -> Iterator[Failure]:
-    """Yield one entry for all steps among the events, because a full host takes some every few minutes."""
+    """Yield one `Failure` that sums up what the engine deleted to free disk space; nothing if it deleted nothing.
+
+    The `SpaceFreed` events are merged, because a host with a full disk records some every few minutes.
+    """
     steps = [(recorded, recorded.event) for recorded in events if isinstance(recorded.event, disk.SpaceFreed)]
     if not steps:
         return

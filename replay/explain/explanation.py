@@ -42,11 +42,12 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         verdict: The main sentences.
-        has_lines: The line breaks in `verdict` are the engine's own. Otherwise they are shown escaped.
+        has_lines: The line breaks in `verdict` are intended, and are printed. Otherwise they are shown escaped.
         failure: Something went wrong.
         output: The container's last lines of output.
         before: Changes shortly before the explained event.
-        lately: `before` has the latest changes instead, because the object still exists or runs.
+        lately: `before` holds the object's most recent changes, and is headed "lately" instead of "shortly before".
+            This is set if the object still exists or runs.
         facts: Further lines, as pairs of name and value.
         steps: All related events, if they were requested.
     """

@@ -35,8 +35,12 @@ def why_project(
     project = stream.partition(":")[2]
     state = state_of(log, upgrade.DECIDER, project)
     history = list(log.history(stream))
-    present = (each for each in dict.fromkeys(project_containers(log, project)) if not _is_removed(log, each))
-    containers = [why(log, each, times, data_root, log_end=log_end) for each in present]
+    present = (
+        container_stream
+        for container_stream in dict.fromkeys(project_containers(log, project))
+        if not _is_removed(log, container_stream)
+    )
+    containers = [why(log, container_stream, times, data_root, log_end=log_end) for container_stream in present]
     containers.sort(key=lambda container: (not container.failure, container.label))
     failed = [container for container in containers if container.failure]
     output = failed[0].output if failed else ()
@@ -80,7 +84,9 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
     elif state.outcome.is_urgent and not state.is_locked:
         yield "now", "that error has ended"
     # The state forgets an upgrade that was rolled back at once.
-    began = (each.event.upgrade for each in reversed(history) if isinstance(each.event, upgrade.UpgradeBegan))
+    began = (
+        recorded.event.upgrade for recorded in reversed(history) if isinstance(recorded.event, upgrade.UpgradeBegan)
+    )
     if (last := next(began, None)) is not None:
         yield "last upgrade", f"number {last.number}: {described(last.changes)}"
         yield "snapshot", ", ".join(last.saved_data) or "no data"

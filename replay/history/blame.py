@@ -29,7 +29,7 @@ class Blamed(msgspec.Struct, frozen=True, kw_only=True):
     """A field, its value, and the event that set it.
 
     Attributes:
-        actor: Who asked for it, also if the engine carried it out.
+        actor: Who requested the change, even if the engine appended the event on their behalf.
     """
 
     path: str

@@ -33,7 +33,10 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def between(earlier: StateAt, later: StateAt) -> list[Change]:
-    """Return the changes from one state to a later one, which is given the names of the earlier one."""
+    """Return the objects that were added, removed or changed between two states.
+
+    As a side effect, the names in `earlier` are added to `later.names`, so that removed objects can be labelled.
+    """
     later.names = {**earlier.names, **later.names}
     before = _living_states(earlier)
     after = _living_states(later)

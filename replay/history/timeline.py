@@ -21,11 +21,11 @@ REQUEST_EVENTS_MAX = 100
 
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True):
-    """Conditions for events, all of which must hold. An empty one always does.
+    """Conditions that select events. An event must meet all of them, and a field at its default matches every event.
 
     Attributes:
-        stream: The object that they concern.
-        actor: Whole words of the actor's text.
+        stream: The stream of the object that the events must concern.
+        actor: Text that must occur as whole words in the event's actor, such as `carol`.
         correlation: The request that led to them.
         name: A shell pattern for the stored name, such as `container.*`.
         brief: Only notable events.

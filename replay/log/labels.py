@@ -19,7 +19,7 @@ FEW_EVENTS = 20_000
 
 
 class Labeller(Protocol):
-    """Gives streams their names for users: a StateAt or Labels."""
+    """An object that can turn a stream into a name for users. `StateAt` and `Labels` implement it."""
 
     def label(self, stream: str) -> str: ...
 

@@ -41,10 +41,10 @@ def last_output(
     count: int,
     next_start_ns: int | None = None,
 ) -> tuple[str, ...]:
-    """Return the last `count` lines between two times, oldest first, without empty ones.
+    """Return a container's last `count` lines of output between two times, oldest first, without empty lines.
 
-    A repeated line, as in a restart loop, is returned once. Lines after `next_start_ns` belong to the next run,
-    and are left out even within the margin.
+    A repeated line, as in a restart loop, is returned once. Lines up to `MARGIN_NS` after `until_ns` are included, but
+    never lines after `next_start_ns`, which belong to the next run.
     """
     log = state.host.log_config
     folder = str(data_root / "containers" / state.container_id)

@@ -13,7 +13,10 @@ LOCK = "lock"
 
 
 def grows(path: Path) -> bool:
-    """Return whether an engine runs on the log at this path. It does if the lock may not be examined."""
+    """Return whether a running engine is writing to the log at this path, by testing the engine's lock file.
+
+    Without permission to open the lock file, the answer is True.
+    """
     try:
         fd = os.open(path.with_name(LOCK), os.O_RDONLY | os.O_CLOEXEC)
     except PermissionError:

@@ -37,7 +37,7 @@ class Source(NamedTuple):
 
 
 def file_of(path: Path) -> Path:
-    """Return the log's file for it or its directory."""
+    """Return the path of the log file, given either that path or the directory that contains the file."""
     with contextlib.suppress(PermissionError):  # reported when the log is opened
         if path.is_dir():
             return path / LOG
@@ -45,7 +45,7 @@ def file_of(path: Path) -> Path:
 
 
 def swarm_log_of(path: Path) -> Path | None:
-    """Return the swarm's log of the manager that has this log of its own."""
+    """Return the path of the swarm's log that a manager keeps beside its own log at `path`; None if there is none."""
     swarm_log = path.parent / CLUSTER_FOLDER / LOG
     with contextlib.suppress(PermissionError):
         return swarm_log if path.name == LOG and swarm_log.exists() else None
@@ -66,7 +66,9 @@ def full_codec() -> EventCodec:
 
 @contextlib.contextmanager
 def opened(paths: Sequence[Path]) -> Iterator[list[Source]]:
-    """Open logs; the first stays the first. Of several managers' copies of the swarm's log, the longest is read.
+    """Open the logs at these paths and the swarm's logs beside them, for the duration of a `with` block.
+
+    The order of the paths is kept. If several managers have a copy of the swarm's log, only the longest copy is used.
 
     Raises:
         LogError: A log cannot be read, or two copies of the swarm's log contradict each other.

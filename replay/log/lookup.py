@@ -1,8 +1,8 @@
 """Finds an object by its name or id without reading the whole log.
 
-The order is that of `docker inspect`: container, image, network, volume. If several objects had a name, the one that
-has it now is selected, or else the latest. A Compose project comes last, but hides an image of its name, which can
-still be named with its tag.
+Kinds are tried in the order of `docker inspect`: container, image, network, volume. If several objects have had the
+name, the current owner is selected, or else the most recent one. A Compose project is tried last, except that it wins
+over an image with the same name. To select that image, add its tag.
 """
 
 from __future__ import annotations
@@ -79,7 +79,10 @@ def project_containers(log: LogReader, project: str) -> Iterator[str]:
 
 
 def namesakes(log: LogReader, name: str, stream: str) -> list[str]:
-    """Return references, such as `volume:db`, for the network and the volume that `stream` hides by its name."""
+    """Return references, such as `volume:db`, to a network and a volume that are also called `name`.
+
+    `stream` is the object that the name has selected. Objects of its own kind are left out.
+    """
     has_name = {"network": bool(owner_of(log, NameKind.NETWORK, name)), "volume": any(log.history(f"volume:{name}"))}
     return [f"{kind}:{name}" for kind in has_name if has_name[kind] and not stream.startswith(f"{kind}:")]
 

@@ -1,4 +1,4 @@
-"""Reads a log file without an engine, root or keys, and never writes anything beside it.
+"""Reads a log file without needing an engine, root privileges or encryption keys, and creates no files beside it.
 
 The log of a running engine is read with its write-ahead log. A copied file, or one in a read-only directory, is opened
 as immutable. A copied pair of file and write-ahead log is read from a private copy.
@@ -151,7 +151,10 @@ class LogReader:
         yield from self._query(f"{SELECT} WHERE rowid>? AND rowid<=? ORDER BY rowid", max(after, floor), upto)
 
     def commits(self, upto: int) -> Iterator[tuple[int, int, bytes]]:
-        """Yield (first position, last position, leaves) of all commits up to a position, sealed or not."""
+        """Yield (first position, last position, leaves) for each commit up to a position, archived or not.
+
+        The leaves are the hashes of the commit's events.
+        """
         floor = self.archive.floor
         for file, place in self.archive.places(1, min(upto, floor)):
             yield from (

@@ -69,13 +69,15 @@ class AmbiguousNameError(NotFoundError):
 
 
 class StateAt:
-    """The states of all objects at a position, including ended ones, with every name that each ever had.
+    """The state of every object at a position in the log, including removed objects, and all names that each has had.
 
     Attributes:
         position: The position of the last folded event.
         states: The states, by stream.
-        images: The images with their names and manifests, as far as their aggregates are folded.
-        names: The names by stream, oldest first. The last is one that the object still has, if it has any.
+        images: The images with their names and manifests. Only those of these aggregates that are being folded are
+            filled in.
+        names: All names that each stream has had, oldest first. If the object still has a name, the last entry is a
+            current one.
     """
 
     def __init__(self, deciders: Mapping[str, Decider[Any]], *, tolerant: bool = False) -> None:
@@ -113,7 +115,7 @@ class StateAt:
         return self
 
     def put(self, stream: str, state: Any) -> None:
-        """Take the newest state of a stream."""
+        """Store the new state of a stream, and update `images` and `names` to match."""
         self.states[stream] = state
         if (part := self.images.parts.get(stream.partition(":")[0])) is not None:
             part.settle(stream, state)
@@ -206,8 +208,8 @@ def state_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int,
 def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> StateAt:
     """Like `state_at`, but start from the last state snapshot, so that earlier events need not be folded.
 
-    The result has only these aggregates, and lacks the objects that ended before the snapshot, and former names.
-    Images come with their names and manifests.
+    The result has only the aggregates of `deciders`; if these include images, it also has image names and manifests. It
+    lacks objects that were removed before the snapshot, and names that objects had before it.
     """
     if IMAGE in deciders:
         deciders = [*deciders, *(decider for decider in (IMAGE_NAME, MANIFEST) if decider not in deciders)]

@@ -49,7 +49,10 @@ def name_of(log: Log, stream: str) -> str:
 
 
 def tasks_made(log: LogReader, key: str, *, after: int = 0) -> Iterator[tuple[str, task.TaskCreated]]:
-    """Yield the id and the first event of each task that names a service or another task, oldest first."""
+    """Yield (task id, creation event) for each task whose creation mentions the id `key`, oldest first.
+
+    With a service's id, these are the service's tasks. With a task's id, they include the tasks that refer to it.
+    """
     for recorded in log.events(after=after, kinds=("task",), mentioning=f":{key}"):
         if isinstance(recorded.event, task.TaskCreated):
             yield recorded.key, recorded.event

@@ -26,7 +26,7 @@ _BOOKKEEPING = (
 
 
 def is_notable(recorded: Recorded) -> bool:
-    """Return whether an event says something that the events around it do not."""
+    """Return whether an event belongs in the short form of `replay log`. The engine's bookkeeping does not."""
     match recorded.event:
         case c.ContainerNoted(action=action):
             return action not in ("attach", "detach", "resize", "top")

@@ -1,6 +1,7 @@
-"""The live part of `replay serve`: what the log does not have, which is the containers' use of resources and output.
+"""Gives `replay serve` the live data that the log lacks: the resource usage and the output of containers.
 
-It reads through the engine's API, and with `--control` it changes containers there. Samples are kept in memory.
+It reads the data through the engine's API. With `--control`, it also sends the user's actions to that API. Usage
+samples are kept in memory.
 """
 
 from __future__ import annotations
@@ -116,7 +117,10 @@ class ContainerMonitor:
         self.refresh(take_samples=False)
 
     def listing(self, target: str) -> dict[str, object]:
-        """Return one of the engine's lists as `items`, and whether the page `controls` them."""
+        """Fetch a list from the engine's API path `target`, and return it under the key `items`.
+
+        The key `controls` says whether the page may offer actions on the items.
+        """
         return {"items": json.loads(request_engine(self._socket, target, READ_TIMEOUT_S)), "controls": self._controls}
 
     def disk_usage(self) -> dict[str, object]:

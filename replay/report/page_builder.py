@@ -55,7 +55,11 @@ class _LogProgress:
     def errors(self) -> list[str]:
         """The causes of the open conditions that are errors, after the log's name if it has one."""
         state = self.engine_state.states.get(conditions.DECIDER.stream(conditions.HOST))
-        causes = (each.cause for each in (state.open.values() if state else ()) if each.severity is Severity.ERROR)
+        causes = (
+            condition.cause
+            for condition in (state.open.values() if state else ())
+            if condition.severity is Severity.ERROR
+        )
         return [displayed(f"{self.name}: {cause}" if self.name else cause) for cause in causes]
 
     def entry(self, reader: LogReader, failure: Failure, *, with_output: bool) -> FailureEntry:
@@ -69,12 +73,12 @@ class _LogProgress:
             return replace(entry, container_id=recorded.key)
         since_ns = 0
         next_start_ns = None
-        for each in reader.history(recorded.stream):
-            if isinstance(each.event, ContainerStartRequested):
-                if each.position > failure.position:
-                    next_start_ns = each.time_ns
+        for container_event in reader.history(recorded.stream):
+            if isinstance(container_event.event, ContainerStartRequested):
+                if container_event.position > failure.position:
+                    next_start_ns = container_event.time_ns
                     break
-                since_ns = each.time_ns
+                since_ns = container_event.time_ns
         until_ns = int(failure.time_ms * 1e6)
         lines = last_output(
             reader.path.parent,

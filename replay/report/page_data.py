@@ -1,6 +1,7 @@
 """The data of the report: rows, events, the state after each event, and its cause.
 
-An exec's events are in its container's row. Ledgers (names, ports) have no row, because other events say the same.
+The events of an exec are shown in its container's row. Bookkeeping streams, such as name and port reservations, have no
+row, because other events already show the same facts.
 """
 
 from __future__ import annotations
@@ -67,15 +68,15 @@ _POSITION = regexp.compile(r"@(\d+)")
 
 
 class Lane(msgspec.Struct, kw_only=True):
-    """The row of one object.
+    """One row of the page's timeline, which shows the events of one object.
 
     Attributes:
         label: The object's latest name.
         names: All the object's names.
         status: The object's status before the first event on the page.
-        says: Other facts at that time, as pairs of name and value.
+        says: Other facts about the object before the first event on the page, as pairs of name and value.
         node: The id of the node to which it belongs.
-        group: That node's name, or the log's.
+        group: The heading under which the row is shown: the name of that node, or else the name of the log.
         container_group: The name of a container's project, stack, pod or allocation.
     """
 
@@ -91,13 +92,13 @@ class Lane(msgspec.Struct, kw_only=True):
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """One event.
+    """One event, as it is shown in a row (`Lane`) of the page's timeline.
 
     Attributes:
         lane: An index into the page's lanes.
-        actor: An index into its actors.
+        actor: An index into the page's actors.
         cause: The position of the event that caused it, or 0.
-        asked: The recorded causation, if it is not a position.
+        asked: The event's `Cause.causation` if that is not another event's position, such as the name of a command.
         status: The object's status after the event; "" if it no longer exists.
         says: Other facts after the event, as pairs of name and value.
         ended: The object no longer exists.
@@ -134,7 +135,7 @@ class FailureEntry(Failure, frozen=True, kw_only=True):
 
 
 class PageData(msgspec.Struct, frozen=True, kw_only=True):
-    """The data of a page, as its script reads them.
+    """All data of a page, in the form that the page's JavaScript reads.
 
     Attributes:
         head: The last position that was read.
@@ -142,7 +143,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
         host: The host's name, or "" if the log does not have it.
         failures: The failures, newest first.
         cards: The containers that exist at `head`.
-        errors: The causes of the conditions of the severity `error` that hold at `head`.
+        errors: The `cause` of each condition with the severity `error` that is open at `head`.
         generation: Under `replay serve`, it changes when the server has dropped old events and numbered the rows anew.
     """
 

@@ -1,8 +1,8 @@
 """Serves the report for `replay serve`, and updates it as the log grows.
 
-Every path begins with a password. It is no cookie, because a browser would send that to every port of the host, and
-with the requests of other sites. Below it, `/` is the page, and `/data?after=POSITION` has the later events. The log is
-opened for each request, because the engine may be restarted.
+Every URL path begins with a password. A cookie is not used, because a browser would send it to every port of the host,
+and with requests that other sites trigger. After the password, `/` is the page, and `/data?after=POSITION` returns the
+events after that position. The log is opened anew for each request, because the engine may be restarted.
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ _HEADERS = {
 class LivePage:
     """Builds the page for several browsers at once.
 
-    It begins with the last `events_max` events of each log, or with all for 0. When a log has twice as many on the
-    page, it begins again as a new generation, which bounds the memory of the server and of the browsers.
+    The page starts with the last `events_max` events of each log, or with all events if that is 0. When the page has
+    twice as many events of one log, it is rebuilt from the last `events_max`, and its `generation` increases. That
+    limits the memory use of the server and of the browsers.
     """
 
     def __init__(self, sources: Sequence[Source], events_max: int) -> None:
@@ -85,7 +86,9 @@ class LivePage:
             return replace(self._builder.page_data(after=after, events_max=events_max), generation=self._generation)
 
     def _begin(self, sources: Sequence[Source]) -> None:
-        after = {each.name: max(0, each.reader.head - self._events_max) if self._events_max else 0 for each in sources}
+        after = {
+            source.name: max(0, source.reader.head - self._events_max) if self._events_max else 0 for source in sources
+        }
         self._builder = PageBuilder(sources, list(after.values()), self._events_max)
         self._after = after
         self._generation += 1

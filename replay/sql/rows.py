@@ -1,7 +1,7 @@
 """Converts events to the rows of the tables, in one pass.
 
-No key is read, so encrypted values stay masked. Events whose object's beginning was removed by retention get a row in
-`events` only.
+No encryption key is read, so encrypted values stay masked. If retention has removed the first events of an object, its
+remaining events get rows only in the table `events`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Compares derived data with the log: the state snapshots beside segments, and views.db.
 
-The whole log is folded once. The hashes in the log prove that a snapshot is the file that the engine wrote; only the
-fold proves that its content is right. This is only done for a log whose chain is valid.
+The whole log is folded once. The hashes in the log only prove that a snapshot is the file that the engine wrote.
+Folding the events again proves that its content is right. The comparison runs only if the log's hash chain is valid.
 
-Data from other code would not be used by this version, so it is reported and not compared.
+Derived data that another version of the code wrote is reported but not compared, because this version would not use it.
 """
 
 from __future__ import annotations
@@ -54,9 +54,10 @@ class SavedViews(NamedTuple):
 
 
 def feed_of(path: Path, saved: SavedViews, stack: contextlib.ExitStack) -> FeedComparison | None:
-    """Open the messages beside views.db, if the engine would use them, which requires that this code created them.
+    """Open views-events.db, the stored messages of `/events` beside the views.db at `path`, for a comparison.
 
-    Call it before the log is opened.
+    Return None if the file is missing, or if another version of the code wrote it, because the engine would not use it
+    then. Call this before opening the log, so that the file cannot be ahead of the log that is read.
     """
     is_current = any(
         row.name == EventsFeed.name and row.fingerprint == fingerprint_of(EventsFeed) for row in saved.views
@@ -66,9 +67,9 @@ def feed_of(path: Path, saved: SavedViews, stack: contextlib.ExitStack) -> FeedC
 
 
 def read_views(path: Path) -> SavedViews:
-    """Return the contents of views.db; nothing if it cannot be read, because the engine would not use it either.
+    """Return the contents of views.db. An unreadable file counts as empty, because the engine would ignore it too.
 
-    Call it before the log is opened, which an engine writes first.
+    Call this before opening the log. A running engine writes the log first, so the views then cannot be ahead of it.
     """
     with contextlib.ExitStack() as stack, contextlib.suppress(*UNREADABLE, OSError, TypeError, ValueError):
         connection = stack.enter_context(contextlib.closing(open_read_only(path, stack)))
@@ -81,7 +82,10 @@ def read_views(path: Path) -> SavedViews:
 
 
 def check(path: Path, saved: SavedViews, find: Find, note: Note, feed: FeedComparison | None = None) -> None:
-    """Fold the log at a path, and compare. Blocking: some microseconds per event."""
+    """Fold the log at `path`, and compare the state snapshots, the `saved` views and the `feed` with the result.
+
+    Differences are passed to `find`, and what could not be compared to `note`. Blocks for some microseconds per event.
+    """
     codec = EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
     try:
         with LogReader(path, codec) as reader:

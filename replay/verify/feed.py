@@ -29,7 +29,10 @@ END = FeedMessage(cursor=1 << 62, time_ns=0, type="", action="", actor_id="", de
 
 
 class FeedComparison:
-    """A projection that receives the whole log. Create it before the log is opened, which an engine writes first.
+    """A projection that rebuilds the messages of `/events` from the log, and compares them with the stored ones.
+
+    Create it before opening the log. A running engine writes the log first, so the stored messages then cannot be ahead
+    of it.
 
     Attributes:
         mismatch: The position and the description of the first wrong message.

@@ -1,9 +1,9 @@
 """`replay verify`: computes the log's hash chain again from the stored bytes, and reports differences by position.
 
-Rows are not decoded, so that damaged ones can be checked too. Every event's hash is compared with its leaf, and every
-commit's with its seal. If they differ, the seal shows whether the event or the leaf was changed. If an event matches
-another leaf, it was moved. SQLite's own structures (pages, indexes) are also checked. If SQLite reports a malformed
-file, rows are read one by one.
+Rows are not decoded, so that damaged ones can be checked too. The log stores a hash of each event (its *leaf*) and a
+chain hash of each commit (its *seal*), and both are recomputed. If an event does not match its leaf, the seal shows
+which of the two was changed. An event that matches the leaf of another position was moved. SQLite's own structures
+(pages, indexes) are also checked. If SQLite reports a malformed file, rows are read one by one.
 """
 
 from __future__ import annotations

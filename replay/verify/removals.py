@@ -1,9 +1,9 @@
 """Checks whether the log explains the events that are missing from the archive.
 
-Retention removes events from old segments and keeps their hashes, so the chain is valid, regardless of who removed
-them. The log's record of the removal (engine/aggregates/system/segment.py), which is an event in the chain,
-distinguishes retention from a forgery. A record that a head covers existed when the head was signed. A later one can be
-forged with everything else after that head: it is reported, but not judged.
+Retention removes events from old segments but keeps their hashes, so the hash chain stays valid no matter who removed
+them. What tells retention from tampering is the event that the engine appends for each removal
+(engine/aggregates/system/segment.py). If that event precedes a signed head (signed_heads.py), it provably existed when
+the head was signed. A later one could be forged, like everything after that head, so it is reported without a verdict.
 """
 
 from __future__ import annotations
@@ -30,9 +30,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read(rows: Iterable[Row]) -> tuple[Record, ...]:
-    """Parse the records in stored rows.
+    """Decode the `SegmentRecorded` events in stored rows.
 
-    Unreadable ones are skipped; then the newest manifest or a count does not match.
+    Unreadable rows are skipped. `check` still notices them, because the hash of the newest manifest or a count of
+    removed events then does not match.
     """
     parsed = []
     for position, stream, _, topic, state in rows:

@@ -1,7 +1,8 @@
-"""Cuts a *copy* of a swarm's log at a position, so that `swarm init --force-new-cluster` restores the state of then.
+"""Truncates a *copy* of a swarm's log at a position, so that `swarm init --force-new-cluster` restores that state.
 
-The result is what a manager has after it installed a snapshot (engine/raft/storage.py): all events are sealed. It has
-no members, so a manager that starts with it cannot be elected before it is made a new cluster.
+The result looks like the log of a manager that has just installed a Raft snapshot (engine/raft/storage.py): all events
+are in archived segments. It lists no Raft members, so a manager that starts with it cannot become the leader until
+`--force-new-cluster` is run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Signed heads: a line with the position and the seal of the log's end, and an ed25519 signature.
+"""Signed heads: a line with the log's last position, its chain hash (the *seal*), and an ed25519 signature.
 
-A head that is stored elsewhere proves every later change of the events before it: `replay verify --head` compares them.
+A head that is stored elsewhere exposes any later change to the events up to its position: `replay verify --head`
+compares the log with it. The format is:
 
     ishmael-head:1:POSITION:SEAL:TIME_NS:PUBLIC_KEY:SIGNATURE        numbers decimal, the rest hexadecimal
 """

@@ -61,9 +61,9 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         at: The time of the end, in ns.
-        failure: Nobody wanted the end.
+        failure: No user wanted the run to end. For example, it crashed, or the engine stopped it at a limit.
         with_host: The host or the engine failed, and the container ended with it.
-        mentions: The types of events that the text reports, so that they need not be listed beside it.
+        mentions: The types of events that `text` already describes, so that the explanation does not list them again.
     """
 
     text: str
@@ -77,10 +77,11 @@ class Formatter(msgspec.Struct, frozen=True):
     """Writes the parts of a sentence that depend on the container's name and on the reader's time.
 
     Attributes:
-        log_end: The time (ns) of the last event of a log that no longer grows, else 0. The present is unknown with such
-            a log.
-        run_end: When (ns) the run ended that is still going on in the explained part of the history, else 0.
-        is_past: The history goes on after the explained part.
+        log_end: The time (ns) of the last event if no engine writes to the log any more, else 0. Such a log cannot tell
+            the container's current state, so sentences use the past tense.
+        run_end: If an earlier moment is explained, at which the container was running: the time (ns) at which that run
+            later ended. Otherwise 0.
+        is_past: An earlier moment is explained, and the container has later events.
     """
 
     name: str
@@ -90,7 +91,10 @@ class Formatter(msgspec.Struct, frozen=True):
     is_past: bool = False
 
     def tense(self, present: str, past: str) -> str:
-        """Return the first text, or the second for a log that has ended: `was paused when the log ends, at ...`."""
+        """Return `present`, or `past` if no engine writes to the log any more.
+
+        `past` is followed by the time of the last event: `was paused when the log ends, at 03:12:04 CET`.
+        """
         return f"{past} when the log ends, {self.times.at(self.log_end)}" if self.log_end else present
 
     def running(self, since: int, *, again: bool = False) -> str:
@@ -383,7 +387,10 @@ def network_owner(run: Run) -> str:
 
 
 def last_health_check(run: Run) -> str:
-    """Describe the latest health check, or the last one before the engine restarted the container for it."""
+    """Describe a run's failed health checks, as in `3 health checks in a row failed, the last took too long`.
+
+    It uses the check that made the engine restart the container, or else the latest one.
+    """
     newest = deciding_health_check(run)
     assert newest is not None, "it was reported unhealthy"
     assert isinstance(newest.event, c.ContainerHealthReported)

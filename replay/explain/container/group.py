@@ -32,10 +32,11 @@ _ALLOCATION = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f-]{0,27})?")
 
 
 class Members(msgspec.Struct, frozen=True):
-    """The containers that a group has had.
+    """All containers that a pod or an allocation has had, including removed ones.
 
     Attributes:
-        streams: The containers' streams by the name of the member, oldest first.
+        streams: For each member (a container name in the pod, or a Nomad task), the streams of its successive
+            containers, oldest first.
     """
 
     group: Group
@@ -43,7 +44,9 @@ class Members(msgspec.Struct, frozen=True):
 
 
 def label_value(reference: str) -> str:
-    """Return a text that is in the labels of every container of the group that a reference means.
+    """Return the text to search for in container labels to find the pod or allocation that a user has named.
+
+    Every container of that pod or allocation has this text in one of its labels.
 
     Returns:
         "" if the reference is neither `NAMESPACE/POD` nor at least eight characters of an allocation's id.

@@ -1,4 +1,7 @@
-"""Finds the hold that made the clients of a container wait: its own, or that of the container that it replaced."""
+"""Finds out whether the engine held a container's published ports, which makes new connections wait.
+
+The hold may be the container's own, or that of the container that it replaced.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ EVENTS_MAX = 20_000
 
 
 def held_ports(log: Log, history: ContainerHistory) -> Iterator[Change]:
-    """Yield the last hold of the container's last run, or else the one that was in force when that run started."""
+    """Yield at most one `Change` that describes a hold on the container's published ports.
+
+    It is the last hold during the container's last run, or else the hold that was in force when that run started.
+    """
     if not history.runs:
         return
     run = history.runs[-1]

@@ -28,7 +28,8 @@ class HostEvents(msgspec.Struct, frozen=True, kw_only=True):
         started_position: The position of that event.
         started_again: The engine's first start after the end.
         supervisor_lost: The last loss of the supervisor between `started` and the end.
-        port_holder: Returns the container that then had an address and port that a configuration asks for.
+        port_holder: Given a host configuration and one of its host addresses and ports, returns the container that was
+            using that address and port at the time.
     """
 
     started: daemon.DaemonStarted | None = None

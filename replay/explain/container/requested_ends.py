@@ -1,6 +1,7 @@
 """Finds the containers that somebody stopped, killed or removed while they ran, and that did not come back.
 
-These ends are no failures. `replay why` still lists the latest, because a missing container is what its user looks for.
+These are not failures. `replay why` still lists the latest ones, because a user who misses a container wants to know
+who stopped it.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def exited(self) -> c.ContainerExited | None:
-        """The event in `exit`."""
+        """The `ContainerExited` event of this run, without its envelope; None if the run has not exited."""
         event = self.exit.event if self.exit is not None else None
         return event if isinstance(event, c.ContainerExited) else None
 
@@ -104,7 +104,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def restart(self) -> Recorded | None:
-        """The start that the restart policy scheduled after this run. A restart by a person is not one."""
+        """The event with which the restart policy scheduled a restart after this run; None if it did not."""
         scheduled = self.last(c.ContainerRestartScheduled)
         if scheduled is None or not isinstance(scheduled.event, c.ContainerRestartScheduled):
             return None
@@ -124,9 +124,9 @@ class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def restarts(self) -> tuple[Run, ...]:
-        """The latest consecutive runs that the restart policy followed with another run.
+        """The runs of the latest restart loop, oldest first: consecutive runs that the restart policy each restarted.
 
-        A start by a person or a long run ends the series.
+        The series does not reach back beyond a start by a person, or beyond a run longer than `LONG_RUN_NS`.
         """
         series: list[Run] = []
         following: Run | None = None
@@ -172,10 +172,11 @@ def history_of(events: Sequence[Recorded]) -> ContainerHistory:
 
 
 def end_request(run: Run) -> Recorded | None:
-    """Return the request that caused the exit: a person's, or that of the engine.
+    """Return the request, by a person or by the engine, that caused the run's exit; None if there is none.
 
-    A plain signal counts if the process ended by it, or soon after it. A limit that the run has reached stays the
-    cause, even if a script removes the container before its exit is recorded.
+    A signal from `docker kill` counts if it killed the process, or if the process exited soon after it. If the engine
+    stopped the run for exceeding a limit, that request is returned, even if a script removed the container before the
+    exit was recorded.
     """
     exited = run.exited
     if exited is None:

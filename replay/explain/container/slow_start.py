@@ -1,7 +1,7 @@
 """Names the phases of a container's latest start, if it was slow.
 
-A start lasts until the container runs or, if it has a health check, until it is healthy. The first one begins with the
-pull of its image, if one client has pulled, created and started it.
+A start lasts until the container runs or, if it has a health check, until it is healthy. A container's first start also
+includes the pull of its image, if the same client pulled the image and created and started the container.
 """
 
 from __future__ import annotations

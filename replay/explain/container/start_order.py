@@ -53,7 +53,10 @@ def _dependencies(recorded: Recorded) -> tuple[Dependency, ...]:
 
 
 def deferrals_after(events: tuple[Recorded, ...]) -> list[Recorded]:
-    """Return the deferrals of the start that follows these events, without those of a start that was cancelled."""
+    """Return the `ContainerStartDeferred` events that belong to the next start after `events`.
+
+    Deferrals before the last `ContainerRestartScheduled` belong to a cancelled start, and are left out.
+    """
     deferrals: list[Recorded] = []
     for recorded in events:
         if isinstance(recorded.event, c.ContainerRestartScheduled):

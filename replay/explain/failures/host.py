@@ -1,6 +1,7 @@
-"""Lists the failures in a part of the log, each in a sentence as from `replay why`.
+"""Lists the failures in a part of a host's log, each described in the same words as `replay why` uses.
 
-The restarts of one loop are one failure. So is a failure of the host with all containers that ended by it.
+A restart loop counts as one failure. A failure of the host also counts as one, together with all the containers that it
+ended.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ _TROUBLES = (
 
 
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
-    """Yield the events from a position on that `failures` needs, which are few even on a busy host."""
+    """Yield only those events from position `first` on that `failures` needs to see.
+
+    They are few even on a busy host, so the caller need not keep the whole range in memory.
+    """
     has_refusals = False
     latest = 0
     for recorded in reader.events(after=first - 1, kinds=("daemon", "conditions", "disk", *KINDS)):
@@ -330,7 +334,7 @@ def _is_loop(run: Run, following: Run) -> bool:
     if (restart := unhealthy_restart(following)) and isinstance(restart.event, c.ContainerStopRequested):
         return restart.event.unhealthy_restart > 1 and following.end is not None
     failed = following.end is not None and end_request(following) is None
-    stands_alone = any(each.is_lost or each.length_ns > LONG_RUN_NS for each in (run, following))
+    stands_alone = any(candidate.is_lost or candidate.length_ns > LONG_RUN_NS for candidate in (run, following))
     return _is_restarted_by_policy(run, following) and failed and not stands_alone
 
 

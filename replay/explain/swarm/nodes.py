@@ -193,7 +193,7 @@ class SwarmExplainer:
         return f"Another node succeeded it {self.times.at(last.time_ns)}. {self._election(last)[0]}" if last else ""
 
     def setting(self, events: Sequence[Recorded], field: str) -> str:
-        """Return who last changed a node's role or availability; "" if nobody has."""
+        """Say who last changed a node's `field` ("role" or "availability") and when; "" if nobody has."""
         text = ""
         before = None
         for recorded in events:

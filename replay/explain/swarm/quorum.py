@@ -1,4 +1,4 @@
-"""Times in which a manager knew no leader. Only its own log has them."""
+"""Finds the periods in which a manager had no Raft leader. They are recorded only in the manager's own log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from replay.output.local_time import LocalTime, duration
 
 
 def outages(events: Iterable[Recorded]) -> list[Failure]:
-    """Return one failure for each such time, oldest first."""
+    """Return one `Failure` for each period in which the manager had no leader, oldest first."""
     by_start = {}
     open_since = None
     for recorded in events:

@@ -180,30 +180,43 @@ class TaskExplainer:
         living: list[TaskState] = living_at(self._log, [task.DECIDER], self._log.head).living("task")
         tasks = [candidate for candidate in living if candidate.service_id == state.id]
         goal = Phase.COMPLETE if mode.is_job else Phase.RUNNING
-        wanted = [each for each in tasks if each.is_wanted]
+        wanted = [task_state for task_state in tasks if task_state.is_wanted]
         counted = tasks if mode.is_job else wanted
-        healthy_slots = {each.slot for each in counted if each.seen.phase is goal}
-        desired_count = len(healthy_slots | {each.slot for each in wanted}) if mode.is_global else mode.slots
+        healthy_slots = {task_state.slot for task_state in counted if task_state.seen.phase is goal}
+        desired_count = (
+            len(healthy_slots | {task_state.slot for task_state in wanted}) if mode.is_global else mode.slots
+        )
         lacks_tasks = len(healthy_slots) < desired_count
 
         # Of each slot the newest task with an error, because its successor only waits. An error from before the
         # latest update says nothing about the present version.
         since = state.update.started_at if state.update else 0
-        by_relevance = sorted(tasks, key=lambda each: (bool(each.seen.error) and each.seen_at >= since, each.serial))
-        task_by_slot = {each.slot: each for each in by_relevance}
+        by_relevance = sorted(
+            tasks,
+            key=lambda task_state: (bool(task_state.seen.error) and task_state.seen_at >= since, task_state.serial),
+        )
+        task_by_slot = {task_state.slot: task_state for task_state in by_relevance}
         troubles = []
         if lacks_tasks:
-            troubles = [self._outcome(each) for slot, each in task_by_slot.items() if slot not in healthy_slots]
+            troubles = [
+                self._outcome(task_state) for slot, task_state in task_by_slot.items() if slot not in healthy_slots
+            ]
 
-        ended = max((each for each in tasks if not each.is_wanted), key=lambda each: each.seen_at, default=None)
+        ended = max(
+            (task_state for task_state in tasks if not task_state.is_wanted),
+            key=lambda task_state: task_state.seen_at,
+            default=None,
+        )
         requirements = (self._requirements(candidate) for candidate in task_by_slot.values())
         text = f"{self._swarm.label(history[0].stream)} has {len(healthy_slots)} of {desired_count} tasks {goal.value}."
         is_stuck = False
         if (update := state.update) is not None and not update.completed_at:
             text += f" The update that began {self._times.at(update.started_at)} is not finished: {update.message}."
-            successors = [each for each in wanted if not each.is_running and each.slot in healthy_slots]
+            successors = [
+                task_state for task_state in wanted if not task_state.is_running and task_state.slot in healthy_slots
+            ]
             troubles += map(self._outcome, successors)
-            is_stuck = not update.is_active or any(each.seen.error for each in successors)
+            is_stuck = not update.is_active or any(task_state.seen.error for task_state in successors)
         return self._swarm.explanation_of(
             history,
             " ".join((text, *troubles[:1])),
