@@ -7,7 +7,11 @@ import tomllib
 from pathlib import Path
 
 _PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
-PYTHONS = [each.rpartition(" ")[2] for each in _PROJECT["classifiers"] if each.startswith("Programming Language")]
+PYTHONS = [
+    classifier.rpartition(" ")[2]
+    for classifier in _PROJECT["classifiers"]
+    if classifier.startswith("Programming Language")
+]
 
 if __name__ == "__main__":
     print(json.dumps(PYTHONS))

@@ -48,7 +48,7 @@ def operation(method: str, path: str, details: dict[str, Any]) -> dict[str, Any]
         },
         "statuses": sorted(int(status) for status in details["responses"]),
     }
-    if filters := next((each["description"] for each in parameters if each["name"] == "filters"), ""):
+    if filters := next((parameter["description"] for parameter in parameters if parameter["name"] == "filters"), ""):
         entry["filters"] = sorted({*re.findall(r"(?m)^- `([\w.-]+)", filters), *re.findall(r"`(label!)=", filters)})
     bodies = [parameter for parameter in parameters if parameter["in"] == "body"]
     if bodies:
