@@ -100,7 +100,10 @@ def growth_lines(results: Results) -> list[list[str]]:
     if not any(engine.growth for engine in engines):
         return []
     return [
-        [f"{title}, with {results.containers:,} running", *cells(metric, [samples(each, metric) for each in engines])]
+        [
+            f"{title}, with {results.containers:,} running",
+            *cells(metric, [samples(engine_results, metric) for engine_results in engines]),
+        ]
         for metric, title in GROWTH_TITLES.items()
     ]
 
@@ -143,7 +146,9 @@ def full_table(results: Results) -> str:
 def small_table(results: Results) -> str:
     """Return the README's table. It leaves out the distribution's old dockerd if moby was measured too."""
     has_moby = any(name.startswith("moby") for name in results.engines)
-    engines = {name: each for name, each in results.engines.items() if not (has_moby and name.startswith("dockerd"))}
+    engines = {
+        name: engine for name, engine in results.engines.items() if not (has_moby and name.startswith("dockerd"))
+    }
     results = replace(results, engines=engines)
     body = table(results, measured_lines(results, [row for row in ROWS if row.is_in_readme]))
     note = f"{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."

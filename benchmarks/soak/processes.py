@@ -96,7 +96,7 @@ def name(pid: int) -> bytes:
 
 def _is_in_container(pid: int) -> bool:
     """Whether a process is in a container's cgroup, other than one in which this test itself runs."""
-    own, other = (set(CONTAINER_CGROUP.findall(content(each, "cgroup"))) for each in (os.getpid(), pid))
+    own, other = (set(CONTAINER_CGROUP.findall(content(process_id, "cgroup"))) for process_id in (os.getpid(), pid))
     return bool(other - own)
 
 

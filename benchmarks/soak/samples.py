@@ -42,7 +42,7 @@ def take(engine: Engine, starts: Sequence[tuple[float, float]]) -> Sample:
         "helpers_mib": sum(map(_memory_mib, helpers)),
         "engine_descriptors": processes.descriptors(pid),
         "helpers_descriptors": sum(map(processes.descriptors, helpers)),
-        "threads": sum(processes.status(each, "Threads") for each in (pid, *helpers)),
+        "threads": sum(processes.status(process_id, "Threads") for process_id in (pid, *helpers)),
         "kernel_objects": _kernel_objects(engine, pid),
         "start_ms": 1000 * median(wall for wall, _ in starts),
         "start_cpu_ms": 1000 * median(cpu for _, cpu in starts),
