@@ -180,7 +180,7 @@ def _overlap(bound: str, wanted: str) -> bool:
     if bound == "*":
         return True
     try:
-        first, second = (ipaddress.ip_address(each.removeprefix("::ffff:")) for each in (bound, wanted))
+        first, second = (ipaddress.ip_address(address.removeprefix("::ffff:")) for address in (bound, wanted))
     except ValueError:
         return False
     return first.version == second.version and (first == second or first.is_unspecified or second.is_unspecified)

@@ -24,9 +24,13 @@ def lost_with(bridges: Collection[str]) -> list[str]:
         host_links = links.all_links(route)
     deleted = {link.index: link.name for link in host_links if link.name in bridges and not link.alias}
     ports = (link for link in host_links if link.master in deleted and not VETH.fullmatch(link.name))
-    routes = (each for each in RouteTable.read().routes() if each.has_gateway and each.interface in deleted.values())
+    routes = (
+        host_route
+        for host_route in RouteTable.read().routes()
+        if host_route.has_gateway and host_route.interface in deleted.values()
+    )
     lost = [(deleted[link.master], f"interface {link.name}") for link in ports]
-    lost += [(each.interface, f"route to {each.destination}") for each in routes]
+    lost += [(host_route.interface, f"route to {host_route.destination}") for host_route in routes]
     return [f"the bridge {name} is created again, without its {part}: add that afterwards" for name, part in lost]
 
 

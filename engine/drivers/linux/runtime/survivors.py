@@ -57,7 +57,9 @@ async def describe_stuck(list_threads: Callable[[], Awaitable[list[Thread]]], da
     threads = await list_threads()
     if is_disk_busy and threads != before:
         return ""
-    causes = [thread.description for thread in [each for each in threads if each.state == "D"] or threads]
+    causes = [
+        thread.description for thread in [candidate for candidate in threads if candidate.state == "D"] or threads
+    ]
     more = f"; and {len(causes) - DESCRIBED_MAX} more" if len(causes) > DESCRIBED_MAX else ""
     return "; ".join(causes[:DESCRIBED_MAX]) + more
 

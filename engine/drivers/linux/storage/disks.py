@@ -102,4 +102,4 @@ def _examine(path: str, mount_points: frozenset[str]) -> tuple[str, Placement | 
             raise
         return path, None
     holders = (target, *map(str, PurePath(target).parents))
-    return target, Placement(link_disk=next((each for each in holders if each in mount_points), "/"))
+    return target, Placement(link_disk=next((holder for holder in holders if holder in mount_points), "/"))

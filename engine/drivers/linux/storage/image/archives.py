@@ -125,7 +125,12 @@ class LinuxImageArchives:
                 raise DriverError("load", error.message, kind=ErrorKind.INVALID) from error
             stored = await self._stored_blobs(images, claim, find_layer)
             layers = [_complete_layers(image, stored) for image in images]
-            return tuple([await self._store_image(*each, archive, claim) for each in zip(images, layers, strict=True)])
+            return tuple(
+                [
+                    await self._store_image(*image_and_layers, archive, claim)
+                    for image_and_layers in zip(images, layers, strict=True)
+                ]
+            )
 
     async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> VerifiedLayer:
         async with self._temporary("import") as directory:
