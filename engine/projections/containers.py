@@ -181,4 +181,8 @@ def _layers_of(state: ContainerState | None) -> set[ChainID]:
 
 def networks_of(state: ContainerState | None) -> list[str]:
     """Return the networks that a container names: by id, or by name if it has never joined one."""
-    return [each.network_id or each.name for each in (*state.networks, *state.connecting)] if state else []
+    return (
+        [attachment.network_id or attachment.name for attachment in (*state.networks, *state.connecting)]
+        if state
+        else []
+    )

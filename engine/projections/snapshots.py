@@ -30,7 +30,15 @@ class Snapshots(States[SnapshotState]):
     def holding(self, data: Collection[Data], *, with_stuck: bool = True) -> SnapshotState | None:
         """Return a snapshot that keeps containers from starting on one of these volumes or folders."""
         states = (state for state in self._holding.values() if with_stuck or not state.is_stuck)
-        return next((state for state in states for each in data if state.held and overlap(state.held, each)), None)
+        return next(
+            (
+                state
+                for state in states
+                for volume_or_folder in data
+                if state.held and overlap(state.held, volume_or_folder)
+            ),
+            None,
+        )
 
     def stuck(self) -> list[SnapshotState]:
         """Return the failed restores that hold their folders."""
@@ -48,7 +56,9 @@ class Snapshots(States[SnapshotState]):
     def find(self, reference: str) -> SnapshotState:
         """Find a complete snapshot by `VOLUME@NAME`. Raises Rejected(NOT_FOUND)."""
         if (state := self.ready(reference)) is None:
-            if alike := ", ".join(each.reference for each in self.all_ready() if each.reference.endswith(reference)):
+            if alike := ", ".join(
+                snapshot.reference for snapshot in self.all_ready() if snapshot.reference.endswith(reference)
+            ):
                 raise Rejected(Reason.NOT_FOUND, f"no such snapshot: {reference}; specify one of: {alike}")
             raise no_such_snapshot(reference)
         return state

@@ -55,7 +55,11 @@ class Named(States[S]):
             return state
         kind = self._decider.name.removeprefix("swarm_").removeprefix("cluster_")
         spelling = str.lower if kind in ("secret", "config") else str  # dockerd finds only these in any case.
-        matches = [each for each in self if spelling(self.name_of(each)) == spelling(reference) and is_visible(each)]
+        matches = [
+            candidate
+            for candidate in self
+            if spelling(self.name_of(candidate)) == spelling(reference) and is_visible(candidate)
+        ]
         # A node chooses its own host name, which must not capture the short id of another.
         if reference and (not matches or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
             matches += [
