@@ -1,4 +1,7 @@
-"""Reads from the actor of a request (`Cause.actor`) who has made it, with which program, and in which command. Pure."""
+"""Parses the actor of a request (`Cause.actor`): its user, its client program, and the command that it is part of.
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ def program_of(actor: str) -> str:
 
 
 def client_of(actor: str) -> Actor:
-    """Return the actor without what differs between the connections of one remote command.
+    """Return the actor in a form that is equal for all connections of one remote command.
 
-    That is the port of a TCP client, and with `ssh://` the id of the process that the SSH server starts for each.
+    It drops the source port of a TCP client. With `ssh://` it also drops the process id, because the SSH server starts
+    a new process for each connection.
     """
     who = parse_actor(actor)
     return replace(who, port="", pid=None if who.parent in SSH_SERVERS else who.pid)

@@ -1,7 +1,7 @@
-"""Answers "who needs this?" for containers, images, volumes and networks, and says which answers stop which deleter.
+"""Finds the reasons (claims) to keep a container, image, volume or network, and defines which deleter obeys which.
 
-Everything that deletes objects without being given their names asks here: prunes and their dry runs, the freeing of
-disk space, and the limits of undo. See docs/internals/design/disk.md.
+All code that chooses objects to delete by itself asks this module first: prunes and their dry runs, the freeing of disk
+space, and the limits of undo. See docs/internals/design/disk.md.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ STOPPED_BY: dict[Deleter, tuple[Claim, ...]] = {
 
 
 class NewestStates(Protocol):
-    """The part of the log that also knows the events that still wait for the disk."""
+    """The interface of the event log that also shows states whose events are not yet written to disk."""
 
     @property
     def position(self) -> int: ...
@@ -81,12 +81,16 @@ class NewestStates(Protocol):
 
 
 class Claims:
-    """The reasons to keep objects. An answer is valid until the next `await`, so a deleter commits with a `guard`.
+    """Finds the reasons to keep objects, such as "a container uses this volume".
+
+    An answer is valid only until the next `await`. Code that deletes therefore passes a `guard` to its commit, which
+    asks again.
 
     Attributes:
         containers: The containers that count as users.
         images: The images that the answers are about.
-        holders: Functions that say whether a running task holds an object, for parts with holds of their own.
+        holders: Functions that return whether a running task is using an object. They are for parts of the engine that
+            track such use themselves, instead of calling `holding`.
     """
 
     def __init__(self, views: Views, log: NewestStates) -> None:
@@ -100,7 +104,7 @@ class Claims:
         self._cached: dict[Claim, tuple[int, set[ObjectKey]]] = {}
 
     def assuming(self, *, containers: Containers | None = None, images: Images | None = None) -> Claims:
-        """Return the claims for a dry run, in which only these containers or images are left."""
+        """Return a copy of these claims that pretends that only the given containers or images exist, for a dry run."""
         other = copy.copy(self)
         other.containers = self.containers if containers is None else containers
         other.images = self.images if images is None else images
@@ -134,7 +138,10 @@ class Claims:
         return check
 
     def discardable(self, deleter: Deleter) -> list[KeptState]:
-        """Return the records of removed objects to which a limit of undo applies, oldest first."""
+        """Return the undo records that `deleter` may discard, oldest first.
+
+        Records that a rollback or a running task needs are left out, if this deleter has to respect that need.
+        """
         needed = {key for claim in STOPPED_BY[deleter] if claim is not Claim.IN_USE for key in self._kept_for(claim)}
         exempt = {record.kept_id for record in targets.records_of(needed, self._views).values()}
         listed = self._views.kept.listed()
@@ -149,7 +156,7 @@ class Claims:
         return [record for record in records if record.until > now_ns or record.kept_id in by_age]
 
     def guard_records(self, deleter: Deleter, kept_ids: Collection[str]) -> Callable[[], None]:
-        """Like `guard`, for records of removed objects. Those that have ended meanwhile do not count."""
+        """Like `guard`, but for undo records. A record that is no longer listed does not fail the check."""
 
         def check() -> None:
             allowed = {record.kept_id for record in self.discardable(deleter)}
@@ -173,7 +180,10 @@ class Claims:
 
     @contextmanager
     def holding(self, keys: Iterable[ObjectKey] = (), records: Collection[KeptState] = ()) -> Iterator[None]:
-        """Let objects count as in use during the block, and records of removed ones with what their containers need."""
+        """Protect objects and undo records from deleters during the block.
+
+        For the record of a removed container, the objects that it needs to be restored count as in use too.
+        """
         held_objects = Counter((*keys, *(key for record in records for key in _needed_by(record))))
         held_records = Counter(str(record.kept_id) for record in records)
         self._held_objects += held_objects
@@ -245,7 +255,7 @@ class Claims:
 
 
 def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -> bool:
-    """Return whether a volume is protected once these containers are removed."""
+    """Return whether a volume would be protected, as by `ishmael.keep`, after the containers `users` were removed."""
     for user in users:
         volume = replace(volume, protected_by=released(volume, release_volume(user, volume.name)).protected_by)
     return volume.is_protected

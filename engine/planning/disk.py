@@ -37,7 +37,8 @@ def missing_bytes(keep_free: str, disk: DiskSpace) -> int:
 def is_space_pending(before: DiskSpace, now: DiskSpace, freed_bytes: int) -> bool:
     """Return whether to wait before deleting more, because the file system does not show the freed space yet.
 
-    The engine does not wait while a writer is using up the remaining space.
+    Return False if the free space has clearly shrunk since `before`: a program is filling the disk, so waiting is
+    unsafe.
     """
     return before.free * SHRUNK_SHARE <= now.free < before.free + freed_bytes // 2
 

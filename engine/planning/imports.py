@@ -36,7 +36,7 @@ class ImportStatus(msgspec.Struct, frozen=True, kw_only=True):
         return set(map(ObjectRef.parse, self.recorded.left_behind))
 
     def imported_version(self, ref: ObjectRef) -> str | None:
-        """Return the version that Docker had of an object; "" if it is unknown, and None if it was not imported."""
+        """Return the version of a Docker object at its import; "" if that is unknown, None if it was not imported."""
         return self.recorded.imported.get(str(ref))
 
     def was_started(self, container_id: str) -> bool:

@@ -13,17 +13,17 @@ from engine.projections.images import Images
 
 
 def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool) -> bool:
-    """Return whether a prune considers an image, before it looks at filters and at the image's users."""
+    """Return whether an image is a candidate for a prune. The caller still checks the filters and who uses it."""
     if state.status is not ImageStatus.READY or images.is_other_platform(state.image_id):  # That goes with its name.
         return False
     return not only_dangling or (images.is_dangling(state.image_id) and not images.is_only_base(state))
 
 
 def children_first(images: Images) -> list[ImageState]:
-    """Return all images in the order of a prune.
+    """Return all images in the order in which a prune tries them: each child before its parent.
 
-    A parent cannot be deleted while it has a child, nor can the other platforms of its names. So the images without a
-    parent come last.
+    An image cannot be deleted while it has a child, and neither can the other platforms of its names. So all images
+    without a parent come last.
     """
     order: list[ImageState] = []
     children = Counter(image.parent for image in images)

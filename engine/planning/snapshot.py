@@ -26,7 +26,10 @@ FROM_OPTION = "from"
 
 
 def check_snapshot_label(labels: Mapping[str, str]) -> None:
-    """Raise Rejected(INVALID) if a new volume has the label `ishmael.snapshot`, unless with its former value."""
+    """Raise Rejected(INVALID) if a new volume has the label `ishmael.snapshot`, which is meant for services.
+
+    An empty value is accepted, and so is `on-replace`, which volumes had up to version 0.6.
+    """
     if (value := labels.get(SNAPSHOT_LABEL, ON_REPLACE)) not in (ON_REPLACE, ""):
         raise Rejected(Reason.INVALID, f'invalid label {SNAPSHOT_LABEL}="{value}": it is for services, not volumes')
 
@@ -110,7 +113,11 @@ def data_in(source: VolumeState | Folder) -> Data:
 
 
 def resolved(data: Data, views: Views) -> Data:
-    """Return a folder with its normalized path, and for a volume that is a bind the folder that has its files."""
+    """Return the canonical form of a volume or folder, so that two names for the same files compare equal.
+
+    A folder gets its normalized path. A local volume that binds a host folder (`o=bind`) becomes that folder. Any other
+    volume is returned unchanged.
+    """
     if isinstance(data, Folder):
         return Folder(normalized(data.name))
     return Folder(path) if (path := bound_folder(views.volumes.get(data.name))) else data
@@ -133,7 +140,10 @@ def writes_to(container: ContainerState, source: Data, views: Views) -> bool:
 
 
 def mounts_only_above(container: ContainerState, source: Data, views: Views) -> bool:
-    """Return whether a container can write to a folder only through the mount of a folder above it, if at all."""
+    """Return whether `source` is a folder, and the container has no writable mount of it or of anything in it.
+
+    The container may still write to it through a parent: a mount of `/srv` reaches `/srv/db`.
+    """
     is_folder = isinstance(source, Folder)
     return is_folder and not any(is_within(data, source) for data in sources_of(container, views, writable=True))
 
@@ -151,8 +161,8 @@ def included_folders(container: ContainerState, views: Views) -> list[Folder]:
 
 def outermost_folders(data: Iterable[Data]) -> list[Folder]:
     """Return the folders among the data, sorted and without those that lie in another one."""
-    folders = sorted({each for each in data if isinstance(each, Folder)}, key=lambda folder: folder.name)
-    return [each for each in folders if not any(is_within(each, other) for other in folders if other != each)]
+    folders = sorted({item for item in data if isinstance(item, Folder)}, key=lambda folder: folder.name)
+    return [folder for folder in folders if not any(is_within(folder, other) for other in folders if other != folder)]
 
 
 def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
@@ -166,7 +176,7 @@ def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeSta
     chosen: set[Data] = set()
     for given in map(parse_data, names):
         if isinstance(data := resolved(given, views), Folder):
-            if not any(data in sources_of(each, views, writable=True) for each in views.containers):
+            if not any(data in sources_of(container, views, writable=True) for container in views.containers):
                 path = given.name if isinstance(given, Folder) else data.name
                 raise Rejected(Reason.INVALID, f"folder {path} cannot have snapshots: no container mounts it writable")
             chosen.add(data)
@@ -175,7 +185,7 @@ def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeSta
             chosen.add(data)
         else:
             chosen.update(_data_of_container(data.name, views))
-    volumes = list(map(views.volumes.find, sorted(each.name for each in chosen if isinstance(each, Volume))))
+    volumes = list(map(views.volumes.find, sorted(item.name for item in chosen if isinstance(item, Volume))))
     warnings = [no_snapshots_of(v) for v in volumes if not (has_own_files(v) or Folder(bound_folder(v)) in chosen)]
     sources: list[VolumeState | Folder] = [*outermost_folders(chosen), *filter(has_own_files, volumes)]
     if not names:

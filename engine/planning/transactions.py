@@ -41,10 +41,10 @@ FindNetwork = Callable[[str], NetworkState | None]
 
 
 class EphemeralRange(msgspec.Struct, frozen=True, kw_only=True):
-    """What the engine chooses from when a port is published without a host port or a host address.
+    """The host ports and IP versions available for a port that is published without a host port or address.
 
     Attributes:
-        first: With `last`, the host's ephemeral ports (net.ipv4.ip_local_port_range).
+        first: The lowest ephemeral port of the host (net.ipv4.ip_local_port_range); `last` is the highest.
         avoid: Ports that other programs are known to use.
         has_ipv6: Whether the host had IPv6 when the engine started.
     """
@@ -223,9 +223,9 @@ def allocate(
 ) -> AllocateEndpoint:
     """Return the command that allocates a container's endpoint on a network, with its DNS names.
 
-    Programs such as nginx resolve a name only once, so addresses are kept stable. The container gets its own last
-    address, or else that of the container that it replaces, or else the lowest one that none of `containers` would get
-    in these two ways.
+    Programs such as nginx resolve a name only once, so addresses are kept stable. The container gets the address that
+    it had last, or else the address of the container that it replaces. Failing both, it gets the lowest free address
+    that no stopped container in `containers` is expected to get back or to inherit.
     """
     config = attachment.config
     ipam = config.ipam_config
@@ -246,7 +246,11 @@ def allocate(
 
 
 def avoiding(command: AllocateEndpoint, containers: Iterable[ContainerState]) -> AllocateEndpoint:
-    """Make an allocation avoid the addresses that stopped containers last had, and those that new ones will inherit."""
+    """Return the command with the addresses to avoid, because stopped containers are expected to use them.
+
+    These are the last addresses of stopped containers. A container that has never had an address will inherit that of
+    the container it replaces, so such addresses are avoided too.
+    """
     stopped = [state for state in containers if not state.alive]
     last_addresses = (pair for state in stopped for pair in state.last_addresses)
     return replace(

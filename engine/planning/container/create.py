@@ -93,7 +93,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """A planned container.
 
     Attributes:
-        command: Still without a name if the client gave none, and without the environment, which is encrypted later.
+        command: The command that creates the container. It has no name yet if the client gave none. It also lacks the
+            environment (`env`), which the caller encrypts and adds.
     """
 
     command: CreateContainer

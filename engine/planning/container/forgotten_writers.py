@@ -1,7 +1,8 @@
-"""Finds the containers of a backup whose data was written by containers that the backup does not know. Pure.
+"""Finds the containers in a backup of the log whose data was changed later by containers that it does not know.
 
-Such a container may be an older version of a database, which must not start by itself on migrated files. An
-application changes its database without a mount, so a replacement with another image counts as such a writer too.
+For example, the backup has a container of an old database version, and a newer container has since migrated its files.
+The old one must not start automatically after the restore. A replacement with another image counts as a writer even
+without a shared mount, because an application can migrate its database over the network. Pure.
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ from engine.projections.views import Views
 
 
 class Run(NamedTuple):
-    """A run of a container, with the data of its writable mounts. For `roles`, see `ContainerState`."""
+    """One run of a container, from a start to its exit.
+
+    Attributes:
+        roles: See `ContainerState.roles`.
+        written: The volumes and folders that it has mounted writable.
+    """
 
     name: str
     roles: tuple[str, ...]
@@ -46,9 +52,10 @@ class RunHistory(Containers):
 
 
 def overtaken(backup: Views, earlier: RunHistory, present: RunHistory) -> Iterator[tuple[ContainerState, list[str]]]:
-    """Yield each such container of the backup, with the names of those writers.
+    """Yield each container of the backup whose data unknown containers may have changed, with the names of those.
 
-    One that still runs as in the backup is left out: it has run beside them, and the restore does not interrupt it.
+    A container that is still in the same run as in the backup is left out: it has been running alongside those writers,
+    and the restore does not interrupt it.
 
     Args:
         backup: The projections of the backup.

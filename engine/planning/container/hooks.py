@@ -23,7 +23,9 @@ _INHERITED_OPTIONS = ("egress", "timeout", "userns")
 def with_confinement_of_service(
     host: HostConfig, config: ContainerConfig, find_container: Callable[[str], ContainerState]
 ) -> HostConfig:
-    """Return a hook's configuration with those options of its service that it lacks; any other container's unchanged.
+    """Add the security options of a Compose service to the host configuration of its hook's container.
+
+    An option that the hook sets itself is kept. For a container that is not a hook, `host` is returned unchanged.
 
     Raises:
         Rejected: The service's container does not exist.

@@ -1,4 +1,4 @@
-"""What a container that is imported from Docker has, and a new one has not. Pure."""
+"""The extra state of a container that is imported from Docker, such as its creation time and last exit. Pure."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ class ContainerOrigin(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         image: The image's id. The name in the configuration may belong to another image by now.
-        created_at: In ns.
-        earlier: Its `run` is 0, because the container has not run in this engine.
+        created_at: When Docker created the container, in ns.
+        earlier: The container's last start and exit in Docker. `earlier.run` is 0, because it has not run in this
+            engine.
         mounts: All mounts, also those of `--volumes-from`, whose containers may be gone.
         networks: The id of each network by its name; "" if the container has never joined it.
     """
@@ -30,13 +31,16 @@ class ContainerOrigin(msgspec.Struct, frozen=True, kw_only=True):
     networks: Mapping[str, str]
 
     def all_mounts(self, requested: Iterable[MountPoint]) -> tuple[MountPoint, ...]:
-        """Return the mounts that dockerd has recorded, with the options that the configuration has for them.
+        """Return the mounts that dockerd has recorded, with the options of the matching `requested` mounts.
 
-        dockerd reads the configuration only when it creates a container. If either was edited since, the record counts.
+        dockerd derives the mounts from the configuration only once, when it creates the container. If somebody has
+        edited its files since, so that the two disagree, the recorded mount wins.
         """
         destinations = {recorded.destination for recorded in self.mounts}
         points = {
-            each.destination: each for each in requested if each.destination in destinations or each.type == "tmpfs"
+            mount.destination: mount
+            for mount in requested
+            if mount.destination in destinations or mount.type == "tmpfs"
         }
         for recorded in self.mounts:
             point = points.get(recorded.destination)
@@ -51,9 +55,9 @@ class ContainerOrigin(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(replace(point, copy_up=False) for point in points.values())
 
     def applied_to(self, command: CreateContainer) -> CreateContainer:
-        """Return the command with the container's dates and last exit, and only the networks that it still had."""
-        joined = (each for each in command.networks if each.name in self.networks)
-        networks = tuple(replace(each, network_id=self.networks[each.name]) for each in joined)
+        """Return the command with the creation time and last exit from Docker, and without disconnected networks."""
+        joined = (attachment for attachment in command.networks if attachment.name in self.networks)
+        networks = tuple(replace(attachment, network_id=self.networks[attachment.name]) for attachment in joined)
         return replace(command, at=self.created_at, earlier=self.earlier, networks=networks)
 
 

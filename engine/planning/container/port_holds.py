@@ -30,9 +30,11 @@ def hold_before_signal(state: ContainerState, config: DaemonConfig, now_ns: int)
 def hold_at_exit(
     state: ContainerState, config: DaemonConfig, now_ns: int, *, exit_code: int, exited_at: int
 ) -> ReportPortsHeld | None:
-    """Return the hold that follows an exit, if another container may be about to take the ports.
+    """Return the command to hold a container's published ports after its exit; None if no hold is needed.
 
-    The time counts from the exit, so an exit that is recorded late, or in several attempts, does not prolong it.
+    Ports are held if the container was stopped on request, because a replacement may take them over, or if its restart
+    policy restarts it and it is not in a crash loop. The duration counts from the exit, so recording the exit late, or
+    in several attempts, does not prolong the hold.
 
     Args:
         state: The container before its exit is recorded.

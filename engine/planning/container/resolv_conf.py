@@ -13,12 +13,13 @@ DIGEST_FILE = "resolv.conf.hash"
 
 
 class Rewrite(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of the generated text.
+    """The plan for a container whose resolv.conf was generated from outdated settings.
 
     Attributes:
         is_edited: Somebody else has changed the file, so it stays as it is.
-        interim_digests: The content of DIGEST_FILE until the change is complete. It accepts the file before and after
-            the rewrite, and differs from the final content, so that an interrupted change is planned again.
+        interim_digests: What to write to DIGEST_FILE before the rewrite. With it, neither the old nor the new
+            resolv.conf counts as edited. It differs from the final content of DIGEST_FILE, so that a rewrite which a
+            crash interrupts is planned again.
     """
 
     is_edited: bool

@@ -25,11 +25,11 @@ from engine.planning.container.status import is_stopped, status_of
 
 
 class Fate(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What happens to a running container.
+    """What happens to a running container when the supervisor is replaced.
 
     Attributes:
-        is_resumed: It is started again.
-        note: Why it is not, or what else is to be known; or "".
+        is_resumed: The container is started again afterwards.
+        note: A remark for the user, such as why the container is not started again; or "".
     """
 
     id: ContainerID

@@ -210,9 +210,9 @@ def _edge_inputs(state: ContainerState) -> tuple[object, ...]:
 
 
 def awaited(dependencies: Iterable[Dependency], *, is_overdue: bool = False) -> tuple[Dependency, ...]:
-    """Return the dependencies that a start waits for.
+    """Return the dependencies that are not ready yet, and that a start therefore waits for.
 
-    After the time limit, these are only the dependencies without which the start would fail.
+    With `is_overdue` (the time limit has passed), return only those that must run for the start to succeed.
     """
     return tuple(
         dependency
@@ -222,12 +222,12 @@ def awaited(dependencies: Iterable[Dependency], *, is_overdue: bool = False) -> 
 
 
 def for_the_record(dependencies: Iterable[Dependency]) -> tuple[Dependency, ...]:
-    """Return at most RECORDED_MAX dependencies. Those that are not ready explain more, so they come first."""
+    """Return the dependencies to record in an event: at most RECORDED_MAX, and first those that are not ready."""
     return tuple(sorted(dependencies, key=lambda dependency: dependency.readiness is Readiness.READY)[:RECORDED_MAX])
 
 
 def stopped_before(graph: DependencyGraph, states: Iterable[ContainerState]) -> dict[ContainerID, list[ContainerState]]:
-    """Return, for each container that a shutdown stops, the other stopped containers that must exit before it."""
+    """Map each container that a shutdown stops to its dependents among `states`, which must exit before it does."""
     stopping = {state.container_id: state for state in states}
     dependents: dict[ContainerID, list[ContainerState]] = {container_id: [] for container_id in stopping}
     for state in filter(has_dependencies, stopping.values()):

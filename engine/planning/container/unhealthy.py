@@ -1,4 +1,4 @@
-"""Decides whether and when a container is restarted that is unhealthy or has lost its network. Pure."""
+"""Decides whether and when to restart a container that is unhealthy or has lost its network. Pure."""
 
 from __future__ import annotations
 

@@ -35,13 +35,14 @@ def change_names(
 ) -> Iterator[Command]:
     """Yield the commands that set and remove names, and then delete images with their manifests and indexes.
 
-    An image that loses its last name, and is not deleted, keeps the target of that name.
+    An image that loses its last name but is not deleted remembers the index or manifest of that name; see
+    `keep_target`.
 
     Args:
         images: The current projection.
         targets: The new target of each canonical name; None removes the name.
         at: The time, in ns.
-        implied: The removed names that make no message in `/events`.
+        implied: The removed names for which `/events` shows no `untag` message.
         deletions: The images to delete.
         built: The ids of the images that a build has made, if it is that build which sets the names.
     """
@@ -75,7 +76,10 @@ def change_names(
 
 
 def keep_target(images: Images, image_id: ImageID, target: Target) -> Iterator[Command]:
-    """Yield the command that lets the id of an image without a name refer to a target."""
+    """Yield the command with which an image that has no name keeps its link to an index or manifest (`target`).
+
+    The image's own id is recorded as a name for the target. Nothing is yielded if that link exists already.
+    """
     if images.kept_target(image_id).digest != target.digest:
         yield SetImageName(name=image_id, target=replace(target, image_id=image_id, is_pinned=True))
 

@@ -40,8 +40,9 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     """The names to remove from one image, and whether to delete the image too.
 
     Attributes:
-        implied: The digests among `names` that go only because their repository's last tag does.
-        narrowed: The names that lose only this image, with their targets afterwards.
+        implied: The digest references (`repo@sha256:...`) among `names` that are removed only because the last tag of
+            their repository is removed.
+        narrowed: The multi-platform names that stay but lose this image, each with its new target.
     """
 
     image: ImageState
@@ -61,13 +62,19 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
         return self.image.image_id == other.image.image_id and self == replace(other, image=self.image)
 
     def leftovers(self, platforms: Iterable[ImageState], *, prune: bool) -> list[ImageID]:
-        """Return the images that may be unused afterwards: with `prune` the parent, and the names' other platforms."""
+        """Return the images that this removal may leave unused.
+
+        These are the other images among `platforms`, and with `prune` also the parent of a deleted image.
+        """
         parents = [self.image.parent] if self.delete and prune and self.image.parent else []
         return [*parents, *(other.image_id for other in platforms if other.image_id != self.image.image_id)]
 
 
 class RemovalPlans:
-    """Makes plans from all images and containers. No plan takes an image from a name that it was not given."""
+    """Plans removals of images, given all images and containers.
+
+    No plan deletes an image that still belongs to a name which the plan was not asked to remove.
+    """
 
     def __init__(self, claims: Claims) -> None:
         self._claims = claims
@@ -76,7 +83,8 @@ class RemovalPlans:
     def of(self, text: str, *, force: bool) -> Removal:
         """Plan the removal of an image by id, digest or name.
 
-        For the id of another platform of a name, that is the removal of this name, which needs `force`.
+        An id may be that of a secondary platform of a multi-platform name, such as its arm64 image on an amd64 host.
+        Then the plan removes that name, which requires `force`.
 
         Raises:
             Rejected: NOT_FOUND, or CONFLICT.
@@ -177,7 +185,10 @@ class RemovalPlans:
         return self.of(name, force=True)
 
     def of_all_names(self, state: ImageState) -> Removal:
-        """Remove an image with the names for which it is listed. It stays if it is also a platform of another name."""
+        """Plan to remove all names under which an image is listed, and the image itself.
+
+        The image is not deleted if it is also one of the platforms of another name.
+        """
         names = self._images.names_of(state.image_id).all
         return Removal(image=state, names=names, delete=not self._has_other_names(state, names))
 
@@ -208,7 +219,7 @@ class RemovalPlans:
         return None
 
     def of_unused(self, state: ImageState, deleter: Deleter = Deleter.PRUNE) -> Removal | None:
-        """Plan the prune of an image with its names; None if it or another platform of those names is needed."""
+        """Plan to prune an image and its names; None if the image, or another platform of its names, is needed."""
         if self._images.is_gone(state.image_id):
             return None
         platforms = (state, *self.platforms_of(self._images.names_of(state.image_id).all))
@@ -229,7 +240,7 @@ class RemovalPlans:
         return unused[:-1] if unused == tags else unused
 
     def platforms_of(self, names: Iterable[str]) -> list[ImageState]:
-        """Return the images that these names have for any platform."""
+        """Return the local images of these names, for all platforms, each image once."""
         targets = dict.fromkeys(named.target for named in map(self._images.named, names) if named)
         choices = (choice for target in targets for choice in self._images.choices(target))
         return list({choice.image.image_id: choice.image for choice in choices}.values())

@@ -13,10 +13,11 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request of `docker pull`.
 
     Attributes:
-        platform: None selects the host's, and accepts any platform of an image without an index.
+        platform: The platform to pull. None selects the host's from an index, and accepts a single-platform image
+            whatever its platform.
         all_tags: Pull all tags of the repository.
-        is_preferred: An image without an index may also have another platform.
-        is_base: A build needs the image, which gets no name.
+        is_preferred: `platform` is only a preference: a single-platform image is accepted even if it does not match.
+        is_base: The image is pulled for a build, as for `FROM`, and is stored without a name.
         stays_packed: Verify the layers, but unpack them only when their files are needed.
     """
 

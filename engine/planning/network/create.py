@@ -125,9 +125,10 @@ class NetworkPlanner:
         return settings
 
     def address_space(self, name: str = "") -> subnets.AddressSpace:
-        """Return the pools and the subnets to avoid for a new network.
+        """Return the address pools for a new network called `name`, and the subnets that it should not get.
 
-        The subnets of the `kept` networks are avoided too, unless they have the new network's name.
+        Those include the subnets of removed networks that `docker undo` could restore, except for a removed network of
+        the same name.
         """
         avoided = occupied_subnets(settings for settings in self._kept if settings.name != name)
         return subnets.AddressSpace(

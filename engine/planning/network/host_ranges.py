@@ -1,4 +1,4 @@
-"""Chooses a subnet that hides as little as possible of what the host reaches. Pure."""
+"""Chooses a subnet for a network that overlaps as little as possible with the host's routes and name servers. Pure."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class HostRanges(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, routes: Sequence[HostRoute], name_servers: Iterable[str] = (), earlier: Iterable[str] = ()) -> Self:
-        """Classify what the host reaches.
+        """Sort the host's routes and name servers into ranges that a subnet must avoid, and ranges that it should.
 
         Args:
             routes: The host's present routes.
@@ -65,15 +65,18 @@ def free_subnet(
     size: int = 0,
     avoided: Sequence[str] = (),
 ) -> str:
-    """Return the first free subnet that no route covers, or else one that only the widest routes cover.
+    """Return the first free subnet in the pools that does not overlap a route of the host.
+
+    If there is none, the subnet may overlap routes: first those that are down at present, and wide ones rather than
+    narrow ones.
 
     Args:
         pools: Where to search.
         networks: The subnets of the other networks.
-        host: What the host reaches.
+        host: The address ranges of the host's routes and name servers.
         size: A prefix length that replaces the pools' own, or 0.
-        avoided: Subnets that are chosen only if no others are free, and then the last ones first. They are preferred
-            to a subnet in 192.168.0.0/16.
+        avoided: Subnets to choose only if no other is free, most important first. Overlapping one of them is still
+            preferred to moving into 192.168.0.0/16, which home networks use.
 
     Raises:
         Rejected: INVALID if no subnet is free.

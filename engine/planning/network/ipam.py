@@ -84,7 +84,11 @@ def check_drivers(body: CreateNetworkBody, available: Available) -> None:
 
 
 def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
-    """Raise Rejected if the parent interface has a network of this driver, with which it cannot be shared."""
+    """Raise Rejected if another network of the same driver uses the `parent` interface, and cannot share it.
+
+    Only macvlan networks can share a parent, and not in the mode `passthru` or on a VLAN interface such as `eth0.10`.
+    Networks of plugins are not checked.
+    """
     options = body.options or {}
     parent = options.get("parent", "")
     is_vlan = "." in parent  # It may have been created by a network, and is then removed with that one.

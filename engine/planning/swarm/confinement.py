@@ -1,4 +1,4 @@
-"""The container labels with which a service asks for an egress list or for ids of its own.
+"""The container labels with which a service asks for an egress allow-list, or for its own range of user ids.
 
 The docker CLI drops `security_opt` from a stack file, and a service's spec has no field for these options.
 """

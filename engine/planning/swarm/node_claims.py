@@ -30,11 +30,11 @@ def presentable(description: NodeDescription) -> NodeDescription:
 
 
 def without_foreign_identities(description: NodeDescription, others: Iterable[NodeState]) -> NodeDescription:
-    """Return a description without the identities that another node has reported first.
+    """Return a node's description without the WireGuard key and CSI node ids that another node already has.
 
-    With another node's WireGuard key, a node would replace that peer on all other nodes. With its id in a CSI plugin,
-    it would have volumes attached to that node and detached from it. A node that has left the swarm owns nothing, so
-    that its host can join again.
+    A node that reported another node's WireGuard key would take that node's place as a peer everywhere. One that
+    reported another node's CSI id could have volumes attached to that node or detached from it. Nodes that have left
+    the swarm are ignored, so that their hosts can join again.
     """
     owners = [node.description for node in others if node.message != LEFT]
     key_is_taken = any(owner.tunnel_key == description.tunnel_key for owner in owners)

@@ -43,7 +43,7 @@ def reportable(conditions: Iterable[Condition]) -> tuple[Condition, ...]:
 
 
 def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Condition:
-    """Describe a fault that one node has found on its way to another."""
+    """Return the condition for overlay traffic that does not get from one node to another: blocked, or too large."""
     if fault.mtu:
         kind = "mtu"
         cause = f"packets of {fault.mtu} bytes from {node_name} do not reach {peer_name}, although small ones do"

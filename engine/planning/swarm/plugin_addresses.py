@@ -1,8 +1,8 @@
-"""Addresses from an IPAM plugin, on a network that spans nodes: which are needed, and which no longer.
+"""Finds out which addresses a swarm network needs from its IPAM plugin, and which it can give back.
 
-A planner cannot call a plugin. So the leader first gets a grant for each task, service and attachment that waits, and
-the allocator hands out only those. A planner withdraws a grant before its release. Plans follow each other, so none can
-hand out an address that is being released.
+Planners are pure and cannot call a plugin. So the leader first requests an address (a "grant") for each waiting task,
+service and attachment, and the allocator hands out only granted addresses. Before a grant is released to the plugin, a
+planner marks it as withdrawn. Plans run one at a time, so none can hand out an address that is being released.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ class PluginAddresses:
         return [demand for demand in self._demands() if self._grant(demand) is None]
 
     def surplus(self, taken: Collection[str]) -> list[Grant]:
-        """Return the grants that can be released: nothing waits for them, and their addresses are not in `taken`."""
+        """Return the grants that can be released: no task, service or attachment waits for them or has their address.
+
+        `taken` has the addresses that are in use.
+        """
         awaited = set(map(self._grant, self._demands()))
         return [grant for grant in self._usable if grant.address not in taken and grant not in awaited]
 

@@ -55,7 +55,11 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def container(terms: Terms | None, state: ContainerState, networks: Networks, by: Requester | None = None) -> Commands:
-    """Keep a container. It counts as running if the command that removes it has stopped it, as `compose down` does."""
+    """Return the commands that record a removed container for `docker undo`.
+
+    The container is recorded as running if it runs now, or if the same client command stopped it just before, as
+    `compose down` does. An undo then starts it again.
+    """
     labels = state.config.labels or {}
     is_orchestrated = any(label in labels for label in ORCHESTRATOR_LABELS)
     if terms is None or (is_orchestrated and program_of(terms.by.actor) not in SINGLE_COMMAND_PROGRAMS):
@@ -211,8 +215,8 @@ def _was_in_registry(image: RemovedImage) -> bool:
 
 
 def only_listed(terms: Terms | None, kind: ObjectKind, name: str, reason: str) -> Commands:
-    """Record the removal of an object that cannot be restored.
+    """Return the commands that list a removed object for `docker undo`, although it cannot be restored.
 
-    `docker undo` then says so, instead of restoring an earlier removal.
+    `docker undo` then explains that with `reason`, instead of restoring an older removal by surprise.
     """
     return () if terms is None else terms.keep(RemovedObject(kind=kind, key=name, name=name), reason)

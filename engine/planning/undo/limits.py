@@ -47,7 +47,7 @@ def shortage_of(config: UndoConfig, disk: DiskSpace) -> tuple[str, str]:
 
 
 def next_expiry(records: Iterable[KeptState], config: UndoConfig, now_ns: int) -> int:
-    """Return the first time after `now_ns` at which a record's age can change what is kept, in ns."""
+    """Return the next time after `now_ns` at which an undo record may expire, in ns; `sys.maxsize` if there is none."""
     times = (at for record in records for at in (record.until, record.at + config.keep_for_ns))
     return min((at for at in times if at > now_ns), default=sys.maxsize)
 
@@ -84,12 +84,12 @@ def is_unmeasured(record: KeptState) -> bool:
 
 
 def has_data(record: KeptState) -> bool:
-    """Return whether the record may have files that exist nowhere else."""
+    """Return whether an undo record may hold the only copy of some files, so that discarding it could lose data."""
     return has_files(record) and not record.is_empty and not is_replaceable(record)
 
 
 def is_replaceable(record: KeptState) -> bool:
-    """Return whether a registry had the record's files."""
+    """Return whether an undo record holds an image that is known from a registry, and so could be pulled again."""
     return record.held_image is not None and bool(record.held_image.sources)
 
 
@@ -176,7 +176,10 @@ def over_space(
 
 
 def over_time_or_number(records: Sequence[KeptState], config: UndoConfig, now_ns: int) -> tuple[DiscardKept, ...]:
-    """Return the records to forget, given those that no rollback needs, oldest first."""
+    """Return the commands that discard undo records which have expired, or which exceed the limit on their number.
+
+    `records` must be sorted oldest first, and must not include any that a rollback needs.
+    """
     if not config.enabled:
         return tuple(
             DiscardKept(kept_id=record.kept_id, reason="undo is turned off", forget=True) for record in records
@@ -237,7 +240,7 @@ def _needed_by_containers(records: Sequence[KeptState]) -> set[str]:
         removed = record.removed
         if (created := removed.container) is not None and has_data(record):
             wanted.update((ObjectKind.VOLUME, name) for name in volume_names(created.mounts))
-            wanted.update((ObjectKind.NETWORK, each.network_id) for each in created.networks)
+            wanted.update((ObjectKind.NETWORK, attachment.network_id) for attachment in created.networks)
             wanted.add((ObjectKind.IMAGE, created.image_id))
         elif (removed.kind, removed.key) in wanted and (removed.image is None or removed.image.deleted):
             wanted.remove((removed.kind, removed.key))

@@ -80,9 +80,9 @@ def _continues(removal: Removal, record: KeptState) -> bool:
 
 
 def volume_histories(kept: Iterable[KeptState], chosen: Iterable[KeptState]) -> list[list[KeptState]]:
-    """Return the records of each chosen volume whose name was removed more than once.
+    """Return the history of removals for each chosen volume that has earlier removals under the same name.
 
-    Each list has the chosen record, and then the earlier ones with that name, newest first.
+    Each history starts with the chosen undo record, followed by the earlier records of that name, newest first.
     """
     chosen_ids = {record.kept_id for record in chosen}
     histories: dict[str, list[KeptState]] = {}

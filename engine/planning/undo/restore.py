@@ -55,7 +55,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """What one undo restores.
 
     Attributes:
-        records: The records to restore, with what their containers need, and under their new names.
+        records: The undo records to restore: the chosen ones, and those of the objects that their containers need. An
+            object that is restored under another name already has that name here.
         lost: The chosen records that cannot be restored.
         notes: Sentences about what is left out.
     """

@@ -16,7 +16,10 @@ from engine.planning.undo.restore import Selection
 
 
 def with_free_subnets(selection: Selection, space: AddressSpace) -> Selection:
-    """Move the networks that overlap existing ones or each other, where possible, with a note for each.
+    """Give other subnets to restored networks that would overlap an existing network or each other.
+
+    A network whose subnet is fixed (`fixed_networks`) keeps it. The selection gets a note for each network that
+    changes.
 
     Raises:
         Rejected: The address pools have no free subnet.

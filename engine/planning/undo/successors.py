@@ -25,11 +25,11 @@ from engine.projections.views import Views
 
 
 class Successors(msgspec.Struct, frozen=True, kw_only=True):
-    """The objects that have the names which an undo needs.
+    """The existing objects that have taken the names of the objects which an undo is to restore.
 
     Attributes:
         users: The other containers that use these networks and volumes. They are removed too, and then restored.
-        tags: The images that have the tags now, by tag. They lose only the tag.
+        tags: For each tag to restore, the image that has it now. That image loses the tag, but is not deleted.
     """
 
     containers: tuple[ContainerState, ...]
@@ -65,9 +65,10 @@ def successors_of(records: Sequence[KeptState], views: Views) -> Successors:
 
 
 def successor_of_tag(tag: str, removed: Target, views: Views) -> ImageState | None:
-    """Return the image of a tag that was given to another image since its removal.
+    """Return the image that has a removed tag now, or None if the tag is unused or still means the same.
 
-    Another platform of the same index does not count, unless the tag is or was pinned to one of them.
+    `removed` is what the tag referred to before. Another platform of the same index counts as the same, unless the tag
+    is or was pinned to one platform's image.
     """
     current = views.images.named(tag)
     if current is None or current.image.image_id == removed.image_id:
@@ -117,7 +118,7 @@ def removal_of(successors: Successors, views: Views, new_terms: Callable[[], kee
 
 
 def check_kept(removal: Sequence[Command]) -> None:
-    """Raise Rejected(CONFLICT) if a removal would not keep one of its objects."""
+    """Raise Rejected(CONFLICT) if these commands would remove an object that `docker undo` could not restore."""
     for command in removal:
         if isinstance(command, KeepObject) and command.lost:
             raise not_kept(str(command.removed), command.lost)

@@ -31,7 +31,7 @@ _ENDLESS_POLICIES = ("always", "unless-stopped")
 
 
 class Expectation(NamedTuple):
-    """What a project is compared with.
+    """The state that a project must reach to pass the check.
 
     Attributes:
         members: Its containers before the upgrade.
@@ -47,7 +47,7 @@ class Expectation(NamedTuple):
 
     @classmethod
     def unchanged(cls, members: Sequence[Member]) -> Expectation:
-        """Expect that the services of these containers do what they did."""
+        """Return the expectation that the services of these containers work as before, with as many containers."""
         return cls(members, Counter(member.service for member in members if member.service))
 
 
@@ -56,8 +56,8 @@ class Limits(NamedTuple):
 
     Attributes:
         observation_s: For how long the project must work without a break.
-        timeout_s: When a problem fails the check, counted from its begin.
-        is_fixed: Neither a job nor a `start_period` extends the timeout.
+        timeout_s: How long after the start of the check a remaining problem makes it fail.
+        is_fixed: Do not extend the timeout for running jobs, or for the `start_period` of a health check.
     """
 
     observation_s: float
@@ -133,9 +133,9 @@ class Check:
         self.waiting_for = ""
 
     def while_starting(self, observations: Sequence[Observation], now_s: float) -> Failure | None:
-        """Look at the project while `compose up` runs, and return a failure if that has taken too long."""
+        """Observe the project while `compose up` is still running. Return a failure once the timeout has passed."""
         problems = [problem for problem in self._observe(observations, now_s) if problem.kind is not Kind.STOPPED]
-        self.waiting_for = next((f"Waiting: {each.text}." for each in problems if each.kind is Kind.JOB), "")
+        self.waiting_for = next((f"Waiting: {problem.text}." for problem in problems if problem.kind is Kind.JOB), "")
         return self.failure_of_up("has not ended in time") if self._is_late(now_s) else None
 
     def note_failed_hook(self, service: str, exit_code: int) -> None:
@@ -234,7 +234,7 @@ class Check:
 
     def _problems(self, observations: Sequence[Observation]) -> Iterator[Problem]:
         expected = self._expected
-        conditions = (pair for each in observations for pair in depends_on(each.state.config.labels).items())
+        conditions = (pair for observed in observations for pair in depends_on(observed.state.config.labels).items())
         awaited = {service for service, need in conditions if need is Need.COMPLETED}
         present: Counter[str] = Counter()
         for observation in observations:

@@ -39,9 +39,9 @@ class Obstacle(NamedTuple):
     """Why a volume or folder cannot have a snapshot, or could not be restored.
 
     Attributes:
-        problem: A sentence without its full stop.
-        remedy: What helps besides leaving it out, such as "stop that container"; or "".
-        may_include: The user can have it saved all the same, by naming it in the label.
+        problem: The reason, as a sentence without its full stop.
+        remedy: How to fix the problem without excluding the data, such as "stop that container"; or "".
+        may_include: The user can force a snapshot by naming the path in the label `ishmael.snapshot`.
     """
 
     data: Data
@@ -53,7 +53,8 @@ class Obstacle(NamedTuple):
 class ProjectMounts:
     """The mounts of a project's containers and of the services in its Compose file.
 
-    The file's labels count for its services. For orphans and inactive services, those of their containers do.
+    Labels can include paths in the snapshot or exclude them. For a service in the Compose file, the labels come from
+    the file. For orphans and inactive services, they come from the containers.
 
     Attributes:
         all: The mounts, without volumes that are a tmpfs.
@@ -107,7 +108,7 @@ class ProjectMounts:
         return any(mount.is_writable for mount in self.of(data))
 
     def describe(self, data: Data) -> str:
-        """Return the name of a volume or folder for a person. That of an anonymous volume says nothing by itself."""
+        """Return the name of a volume or folder for messages. An anonymous volume also gets its path and service."""
         if isinstance(data, Volume) and ANONYMOUS_VOLUME.fullmatch(data.name) and (mounts := self.of(data)):
             return f"{short(data.name)} ({mounts[0].path} of {mounts[0].service})"
         return data.name
@@ -117,15 +118,18 @@ class ProjectMounts:
         return any(mount.service in self._services for mount in self.of(data))
 
     def covered(self, ignored: Collection[Data]) -> list[Data]:
-        """Return the data that gets a snapshot, given the sources of binds that are no data.
+        """Return the volumes and folders that get a snapshot: all writable ones, except those in `ignored`.
 
-        Of nested folders only the outer one is returned, unless a folder between the two is left out.
+        `ignored` has the binds that are not data, such as sockets. A folder inside another returned folder is omitted,
+        because it is saved with that one, unless an excluded folder lies between the two.
         """
         candidates = self.writable.difference(ignored)
 
         def is_saved_with(data: Data, outer: Data) -> bool:
             between = (folder for folder in self.excluded if is_within(folder, outer))
-            return outer != data and is_within(data, outer) and not any(is_within(data, each) for each in between)
+            return (
+                outer != data and is_within(data, outer) and not any(is_within(data, excluded) for excluded in between)
+            )
 
         outermost = (data for data in candidates if not any(is_saved_with(data, outer) for outer in candidates))
         return sorted(outermost, key=lambda data: data.name)

@@ -1,4 +1,4 @@
-"""Records the containers of a project, and what they do, so that an upgrade can compare with them later. Pure."""
+"""Records a project's containers and their condition before an upgrade, as the baseline for its check. Pure."""
 
 from __future__ import annotations
 
@@ -58,10 +58,11 @@ def has_just_crashed(state: ContainerState, since_ns: int) -> bool:
 
 
 def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int) -> bool:
-    """Return whether it is too early to tell what a container does.
+    """Return whether a container is still starting, so that it is too early to judge whether it works.
 
-    That is so until it is healthy or listens, and after a crash until it has stayed up since `steady_since_ns`. It is
-    never so for a container that has run since `too_old_ns`.
+    That is so while its health status is `starting`, or, without a health check, while it declares ports but listens on
+    none. It is also so if its restart policy has restarted it after `steady_since_ns`. A container that has been
+    running since `too_old_ns` or longer no longer counts as starting.
     """
     state = observation.state
     if not state.alive or state.started_at <= too_old_ns:

@@ -37,18 +37,24 @@ def described(changes: Mapping[str, str]) -> str:
 
 
 def without_upgrade(state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission]) -> Outcome:
-    """Return the outcome of a run that has changed nothing. It is news only if it has a new reason."""
+    """Return the outcome of a `docker upgrade` that has changed nothing.
+
+    Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have.
+    """
     reasons = (*refusals, *omissions)
     result = f"{state.project} was not updated." if reasons else f"{state.project} is up to date."
     outcome = _outcome(state.project, [result], [], reasons, state.breakage)
-    is_news = any(each.is_warning and each.key not in state.outcome.reasons for each in reasons)
+    is_news = any(reason.is_warning and reason.key not in state.outcome.reasons for reason in reasons)
     return replace(outcome, is_news=is_news)
 
 
 def dry_run(
     state: UpgradeState, changes: Mapping[str, str], reasons: Sequence[Omission], new_digests: Collection[str]
 ) -> Outcome:
-    """Return the outcome of `--dry-run`. It is news if a registry has an image that the last one did not see."""
+    """Return the outcome of `docker upgrade --dry-run`.
+
+    Webhooks send it (`is_news`) only if `new_digests` has a digest that the previous dry run did not report.
+    """
     result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
     advice = ["Run `docker upgrade`."] if changes else []
     outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
@@ -84,7 +90,10 @@ def kept(
 
 
 def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, earlier: Breakage | None) -> Breakage:
-    """Return the error for a failed upgrade that stays in place. `reason` says why, such as "as you have asked"."""
+    """Return the error for a failed upgrade that was not rolled back.
+
+    `reason` completes the words "was not rolled back", as in "as you have asked".
+    """
     with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at else ""
     return Breakage(
         cause=f"The upgrade of {project} has failed, and was not rolled back {reason}. {failure.cause}",
@@ -106,7 +115,7 @@ def broken(project: str, breakage: Breakage, facts: Sequence[str] = (), omission
 def old_version_broken(
     state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str]
 ) -> tuple[Outcome, Breakage]:
-    """Return the outcome and the error of the rollback in progress, if the old version has failed its check."""
+    """Return the outcome and the lasting error for a rollback after which the old version does not work either."""
     assert state.rollback is not None
     upgrade = state.numbered(state.rollback.number)
     remedy = "Repair it."

@@ -11,12 +11,13 @@ from engine.aggregates.values.volume.folders import Data, is_within
 def parts_of(
     needs: Mapping[str, Collection[str]], mounts: Mapping[str, Collection[Data]], covered: Collection[Data]
 ) -> list[tuple[str, ...]]:
-    """Return the groups of services that dependencies or shared data connect, sorted.
+    """Return the sorted groups ("parts") of services that are connected by dependencies or by shared data.
 
-    A folder above a covered one connects nothing. Otherwise a monitor that mounts `/` would join all parts.
+    Mounting a parent of a folder in `covered` does not count as sharing that folder. Otherwise a monitoring service
+    that mounts `/` would merge all parts into one.
 
     Args:
-        needs: The direct dependencies of every service. One that is no key is ignored.
+        needs: The direct dependencies of every service. A dependency that is not itself a key is ignored.
         mounts: The volumes and folders of the services.
         covered: The data that gets snapshots.
     """

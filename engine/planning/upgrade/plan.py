@@ -59,12 +59,14 @@ class Facts(NamedTuple):
 
 
 class UpgradePlan:
-    """What a run of `docker upgrade` does to a project. Services have their names in the Compose file.
+    """The plan of one `docker upgrade` for a project. Services are identified by their names in the Compose file.
+
+    A "part" is a group of services that is updated or left out as a whole (parts.py).
 
     Attributes:
         images: The images that the services would get.
         selected: The services of the parts that the user has asked for.
-        omissions: Why some of these are not updated.
+        omissions: The reasons why some selected services are not updated.
         left_out: The services of the parts that are not updated for one of those reasons.
         services: The services to stop and to pass to `compose up`: those of the parts that change.
         orphans: The containers to remove, because their services are no longer in the file.
@@ -143,7 +145,7 @@ class UpgradePlan:
 
     def _changed_network(self, container: ContainerState) -> str:
         """Return the name of a network of this container that Compose would create anew, or ""."""
-        for network in filter(None, (self._views.networks.named(each.name) for each in container.networks)):
+        for network in filter(None, (self._views.networks.named(attachment.name) for attachment in container.networks)):
             labels = network.settings.labels
             wanted = self._request.networks.get(labels.get(NETWORK_LABEL, ""))
             is_managed = labels.get(PROJECT_LABEL) == self._state.project and CONFIG_HASH_LABEL in labels
@@ -188,7 +190,7 @@ class UpgradePlan:
         return {name: count for name, count in counts.items() if count}
 
     def new_digests(self) -> set[str]:
-        """Return the digests in the registries' answers that the selected services do not run."""
+        """Return the digests that registries have reported for the selected services, and that these do not run yet."""
         answers = ((name, *pair) for name in self.selected for pair in self.images.answers(name))
         return {answer.digest for name, image, answer in answers if answer.digest and not self.images.runs(name, image)}
 
@@ -215,7 +217,9 @@ class UpgradePlan:
             return
         if held := self._held(part):
             containers = ((name, container) for name in part for container in self._deployed.get(name, ()))
-            broken = listed(name for name, each in containers if self._baseline(each) in (*_UNWELL, Baseline.FAILED))
+            broken = listed(
+                name for name, deployed in containers if self._baseline(deployed) in (*_UNWELL, Baseline.FAILED)
+            )
             advice = f"{broken} does not work. Repair it, or run `docker upgrade --retry`." if broken else ""
             text = f"{subject} the new version of {listed(held)} was rolled back before"
             yield Omission(key=HELD, text=text, advice=advice)
@@ -230,7 +234,9 @@ class UpgradePlan:
                     yield _error(f"switch {name} {path}", text, retry)
             for other, condition in self._wanted[name].depends_on.items():
                 is_awaited = condition == "service_healthy" and other not in self._own_changes
-                if is_awaited and any(self._baseline(each) in _UNWELL for each in self._deployed.get(other, ())):
+                if is_awaited and any(
+                    self._baseline(deployed) in _UNWELL for deployed in self._deployed.get(other, ())
+                ):
                     text = f"{subject} {name} waits for {other}, which is unhealthy and has no update"
                     yield _error(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
 

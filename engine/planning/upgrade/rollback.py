@@ -46,10 +46,11 @@ def rollback_of(
 
 
 def after_failure(rollback: Rollback, state: UpgradeState, failure: Failure) -> Rollback:
-    """Add the failure of the open upgrade to its rollback, and the versions to hold back.
+    """Return the rollback with the failure of the current upgrade, and with the versions not to deploy again.
 
-    These are the versions of the changed services that have failed, or else of all changed ones. If the new version may
-    not be the cause, they are held back only the second time in a row.
+    Those are the new versions of the services that failed, or all new versions if none of those services changed. The
+    new version may be innocent: the upgrade was interrupted, or only services failed that it did not touch or that were
+    broken before. Then a version is only marked as suspected, and is held back if it was suspected already.
     """
     upgrade = state.open
     assert upgrade is not None
@@ -64,10 +65,11 @@ def after_failure(rollback: Rollback, state: UpgradeState, failure: Failure) -> 
 
 
 def may_have_written(upgrade: Upgrade, containers: Sequence[ContainerState], *, are_starts_known: bool) -> bool:
-    """Return whether a new container or a hook may have run since the snapshot.
+    """Return whether a new container or a hook may have run since the snapshot, and so may have changed the data.
 
-    Compose removes a hook's container, so with hooks the creation of a new container counts. Without
-    `are_starts_known`, as after a power cut, so does a start that is recorded as failed.
+    Compose removes the container of a hook, which leaves no trace. So if the upgrade has hooks, any new container
+    counts, even one that never started. If `are_starts_known` is False, as after a power cut, a start that the log
+    shows as failed counts too.
     """
     new = [state for state in containers if state.container_id not in upgrade.container_ids]
     has_run = any(
@@ -95,7 +97,11 @@ def killed_writers(upgrade: Upgrade, stopped: Iterable[ContainerState], views: V
 
 
 def has_run_unattended(upgrade: Upgrade, containers: Sequence[ContainerState], engine_started_at: int) -> bool:
-    """Return whether new containers have run for so long before this engine's start that their data must stay."""
+    """Return whether the new containers of an interrupted upgrade ran for too long to roll their data back.
+
+    That is so if one still ran more than UNATTENDED_NS_MAX after the snapshot, before this engine started. Restoring
+    the snapshot would discard what it wrote in that time.
+    """
 
     def ran_until(state: ContainerState) -> int:
         has_outlived_engine = state.alive and state.started_at < engine_started_at - UNATTENDED_NS_MAX
@@ -109,12 +115,15 @@ def were_replaced_by_others(state: UpgradeState, target: Upgrade, present: Colle
     """Return whether a client other than `docker upgrade` has created containers since an upgrade."""
     is_changed_since_last = not set(state.container_ids).issuperset(present)
     return is_changed_since_last or any(
-        each.follows_other_changes for each in state.kept if each.number > target.number
+        upgrade.follows_other_changes for upgrade in state.kept if upgrade.number > target.number
     )
 
 
 def actions(rollback: Rollback, removals: Removals, running: Sequence[ContainerState], views: Views) -> Iterator[str]:
-    """Yield what a rollback does to containers and networks, such as "remove shop-web-2". `running` run after it."""
+    """Yield a line for each thing that a rollback does to containers and networks, such as "remove shop-web-2".
+
+    `running` has the containers that are to be running after the rollback.
+    """
     former = {member.role: member for member in rollback.former}
     running_ids = {state.container_id for state in running}
     for member in rollback.wanted:
@@ -137,7 +146,9 @@ def actions(rollback: Rollback, removals: Removals, running: Sequence[ContainerS
 
 def warnings(rollback: Rollback, removals: Removals, views: Views) -> Iterator[str]:
     """Yield a sentence for each change that a rollback does not take back."""
-    for name in sorted(changed_networks(rollback.wanted, views) - {each.settings.name for each in removals.networks}):
+    for name in sorted(
+        changed_networks(rollback.wanted, views) - {network.settings.name for network in removals.networks}
+    ):
         yield f"The network {name} keeps its newer settings, because it is external or other containers use it."
     present = {member.role: views.containers.get(member.container_id) for member in rollback.former}
     for member in rollback.wanted:

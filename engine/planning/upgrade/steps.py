@@ -1,4 +1,4 @@
-"""Plans the removals and restores that give a project a list of members. Pure.
+"""Plans the removals and restores with which a rollback gives a project a recorded set of containers. Pure.
 
 The plan depends only on the present state, so after a crash it consists of the steps that are left.
 """
@@ -42,10 +42,10 @@ class Removals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def to_restart(rollback: Rollback, views: Views) -> set[str]:
-    """Return the containers that a rollback stops although it does not replace them.
+    """Return the ids of the containers that a rollback must stop even if it does not replace them.
 
-    These are all of them if data is restored. Otherwise they are those that were down before the upgrade, and those
-    that are in trouble, which a fresh start may end.
+    If the rollback restores data, these are all of the project's containers. Otherwise they are those that are
+    restarting or unwell, which a fresh start may cure, and after a failed upgrade also those that were down before it.
     """
     was_down = {member.container_id for member in rollback.wanted if not member.was_up} if rollback.failure else set()
     states = filter(None, (views.containers.get(member.container_id) for member in rollback.former))
@@ -86,7 +86,7 @@ def removals(
 def _can_stay(state: ContainerState, member: Member | None, network_ids: Collection[str]) -> bool:
     if member is None or member.name != state.name or state.status is Status.REMOVING:
         return False
-    has, had = ({attachment.name: attachment.config for attachment in each.networks} for each in (state, member))
+    has, had = ({attachment.name: attachment.config for attachment in owner.networks} for owner in (state, member))
     return has == had and all(attachment.network_id in network_ids for attachment in state.networks)
 
 
@@ -94,8 +94,12 @@ def _unwanted_networks(
     scope: str, wanted: Sequence[Member], others: Sequence[Member], views: Views
 ) -> Iterator[NetworkState]:
     own_ids = {member.container_id for member in (*wanted, *others)}
-    foreign = [each for state in views.containers if state.container_id not in own_ids for each in state.networks]
-    needed, used = ([each for member in members for each in member.networks] for members in (wanted, others))
+    foreign = [
+        attachment for state in views.containers if state.container_id not in own_ids for attachment in state.networks
+    ]
+    needed, used = (
+        [attachment for member in members for attachment in member.networks] for members in (wanted, others)
+    )
     changed = changed_networks(wanted, views)
     for network in views.networks:
         settings = network.settings
@@ -106,7 +110,10 @@ def _unwanted_networks(
 
 
 def _has(attachments: Sequence[NetworkAttachment], network: NetworkState) -> bool:
-    return any(each.network_id == network.network_id or each.name == network.settings.name for each in attachments)
+    return any(
+        attachment.network_id == network.network_id or attachment.name == network.settings.name
+        for attachment in attachments
+    )
 
 
 def changed_networks(wanted: Sequence[Member], views: Views) -> set[str]:

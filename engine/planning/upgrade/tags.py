@@ -1,4 +1,4 @@
-"""Keeps the record of a project's tags in their registries, from which `--min-age` takes their ages. Pure."""
+"""Tracks since when each tag of a project has had its digest in the registry, for `--min-age`. Pure."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Problem(enum.Enum):
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What a registry has said about the name of an image. Times are in ns.
+    """A registry's answer to the question which digest an image name has. Times are in ns.
 
     Attributes:
-        digest: The name's digest. If the registry is unreachable, that of the last sighting, or "".
-        since: When the name was first seen with it.
+        digest: The digest. If the registry is unreachable, the digest that was last seen for the name, or "".
+        since: When the name was first seen with this digest.
         at: When the registry was asked.
     """
 

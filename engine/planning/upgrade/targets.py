@@ -17,8 +17,9 @@ from engine.projections.views import Views
 def default_target(state: UpgradeState, *, with_data: bool = False) -> Upgrade | None:
     """Return the upgrade that `docker rollback` takes back without `--to`, or None.
 
-    That is the last one that was kept, with two exceptions. While a failure lasts, it is the first that has failed.
-    And `--with-data` after a rollback without data completes that rollback.
+    That is normally the newest upgrade that was not taken back, with two exceptions. While the project is broken by
+    failed upgrades, it is the first of those. And `--with-data` after a rollback without data chooses that rollback's
+    upgrade again, to restore its data too.
     """
     if with_data and (unrestored := state.numbered(state.unrestored)):
         return unrestored
@@ -28,7 +29,10 @@ def default_target(state: UpgradeState, *, with_data: bool = False) -> Upgrade |
 
 
 def protected(state: UpgradeState) -> list[Upgrade]:
-    """Return the upgrades that are never dropped, and whose containers are kept however little space is free."""
+    """Return the upgrades for which a rollback must stay possible, whatever the limits and the free disk space.
+
+    These are the upgrade in progress, the `default_target`, and an upgrade that was rolled back without its data.
+    """
     return list(filter(None, (state.open, default_target(state), state.numbered(state.unrestored))))
 
 
@@ -45,9 +49,10 @@ def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) 
 
 
 def expiry_of(state: UpgradeState, views: Views, config: DaemonConfig) -> int | None:
-    """Return when the upgrades of a removed project expire, which is when undo forgets its last container (ns).
+    """Return when the upgrades of a removed project expire, in ns. That is when undo forgets its last removal.
 
-    None means that it has containers, or that its last upgrade has failed and may have damaged data that still exists.
+    Return None if they do not expire: the project still has containers, or its last upgrade has failed and may have
+    damaged data that still exists.
     """
     if has_containers(state, views):
         return None
@@ -78,7 +83,10 @@ def protected_objects(views: Views) -> set[ObjectKey]:
 
 
 def rollback_objects(states: Iterable[UpgradeState]) -> set[ObjectKey]:
-    """Return the objects that undo must keep for any rollback. A removed volume is kept only for a protected one."""
+    """Return the objects that undo must keep, because a rollback of one of these projects would need them.
+
+    Volumes are included only for a rollback in progress and for the upgrades that `protected` returns.
+    """
     objects: set[ObjectKey] = set()
     for state in states:
         needed = objects_of(member for upgrade in state.kept for member in upgrade.members)
@@ -88,16 +96,19 @@ def rollback_objects(states: Iterable[UpgradeState]) -> set[ObjectKey]:
 
 
 def objects_in_progress(state: UpgradeState, views: Views) -> set[ObjectKey]:
-    """Return the objects that an upgrade or a rollback works with. Between its steps, nothing may refer to them."""
+    """Return the objects that an upgrade or a rollback in progress works with.
+
+    They need protection from prunes, because between two steps they can look unused.
+    """
     objects = objects_of(protected_members(state))
     versions = state.open.versions if state.open else ()
     objects.update((ObjectKind.IMAGE, image_id) for version in versions for image_id in version.images.values())
     for container in views.containers:
         if owning_project(container.config.labels) == state.project:
             objects.add((ObjectKind.CONTAINER, container.container_id))
-    networks = (each for each in views.networks if each.settings.labels.get(PROJECT_LABEL) == state.project)
+    networks = (network for network in views.networks if network.settings.labels.get(PROJECT_LABEL) == state.project)
     objects.update((ObjectKind.NETWORK, network.network_id) for network in networks)
-    volumes = (each for each in views.volumes if each.labels.get(PROJECT_LABEL) == state.project)
+    volumes = (volume for volume in views.volumes if volume.labels.get(PROJECT_LABEL) == state.project)
     objects.update((ObjectKind.VOLUME, volume.name) for volume in volumes)
     return objects
 

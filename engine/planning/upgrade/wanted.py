@@ -39,7 +39,8 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     Attributes:
         hash: The label `config-hash` that its containers would get; "" if that cannot be known before `up`.
-        replicas: The number of its containers, which is 0 for a provider.
+        replicas: The number of its containers; 0 for a service with a `provider`, which Compose runs outside the
+            engine.
         mounted_images: The sources of its mounts of the type `image`.
         hook_images: The image of each of its `pre_start` hooks.
         mounts: Its volumes and binds, by their paths in the container.
@@ -47,8 +48,8 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         depends_on: The condition for each service that it depends on, such as `service_healthy`.
         shares_with: The services whose namespaces or volumes it uses. Compose replaces it together with them.
         labels: Its labels that begin with `ishmael.`.
-        refreshed: The names of those images that `docker compose pull` always pulls.
-        required: The names of those that are pulled only if they are missing.
+        refreshed: The names of the service's images that `docker compose pull` always pulls.
+        required: The names of the service's images that are pulled only if they are missing.
     """
 
     hash: str = ""
@@ -77,11 +78,12 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         networks: Compose's hash of each network that it manages, by the network's key in the file.
         inactive: The services of inactive profiles.
         files: The absolute paths of the Compose files that the user has named.
-        only: Update only the parts of these services, if there are any.
+        only: Update only these services and the others in their parts (parts.py); empty for all services.
         failed_pulls: The services with an image that could not be pulled.
         failed_builds: The services whose image could not be built.
-        retry: Also update what would be left out for a reason that only the user can judge.
-        timeout: The time that the new version gets; 0 for the default.
+        retry: `--retry`: also update services that would be left out as a precaution, such as one whose new version has
+            failed before.
+        timeout: How long the new version may take to pass the check; 0 for the default.
         min_age: For how long a tag must have had its digest; 0 to hold nothing back.
         answers: The answers of the registries, by the names of images in the file.
     """
@@ -103,7 +105,9 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 
 
 class WantedImages:
-    """The images of a request. A name means the digest in its answer, if it has one, and otherwise the local image.
+    """Resolves the image names in an upgrade request to images.
+
+    If the request has a registry's digest for a name, the name means that digest. Otherwise it means the local image.
 
     Attributes:
         deployed: The ids of the images that each service runs or mounts now.
@@ -132,9 +136,10 @@ class WantedImages:
         return self.id_of(name) in self.deployed.get(service, ())
 
     def to_ask(self, services: Iterable[str]) -> set[str]:
-        """Return the names about which the registries are asked for these services.
+        """Return the image names of these services whose digests must be looked up in their registries.
 
-        With a minimum age that includes a tag which no pull would refresh, if somebody else has moved it.
+        These are the names that Compose always pulls, and those of missing images. With `--min-age`, a name is also
+        included if its local image is not the one that the service runs, as after a `docker pull` by hand.
         """
         names: set[str] = set()
         for service in services:

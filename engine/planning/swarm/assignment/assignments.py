@@ -1,8 +1,8 @@
-"""Computes what each node must know from the swarm's views. Every manager computes the same at the same position.
+"""Computes each node's assignments from the swarm's views. All managers get the same result at the same log position.
 
 A node gets the specs and secrets of its tasks that have not ended, the networks of those tasks and of its attached
-containers, its volumes, and the ingress ports of all services. For a secret that a plugin provides, each task has its
-own item until it starts, and the dispatcher fills it in.
+containers, its volumes, and the ingress ports of all services. If a plugin provides a secret, each task gets a separate
+item for it until the task starts. The dispatcher adds the plugin's value to that item.
 """
 
 from __future__ import annotations

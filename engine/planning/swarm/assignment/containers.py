@@ -60,9 +60,10 @@ def task_of(container: ContainerState) -> TaskID:
 
 
 def has_data_of_slot(container: ContainerState, task_name: str) -> bool:
-    """Whether a container is a task of the named task's slot, and can write to a named volume or a bind mount.
+    """Whether a container belongs to the same slot as the named task, and can write to a named volume or a bind.
 
-    Slots are compared by name, such as `db.1`, because a service that is created again has a new id but the same data.
+    A slot is one replica of a service. Slots are compared by name, such as `db.1`, because a service that is created
+    again has a new id but the same data.
     """
     name = (container.config.labels or {}).get(TASK_NAME_LABEL, "") if task_of(container) else ""
     return name.rpartition(".")[0] == task_name.rpartition(".")[0] and any(
@@ -271,7 +272,10 @@ def _security_options(privileges: Privileges) -> Iterator[str]:
 
 
 def generic_claims(claims: Claims) -> dict[str, int]:
-    """Return the generic resources among claims, in the form of `NodeDescription.generic_resources`."""
+    """Return the amount of each generic resource, such as GPUs, among reserved resources.
+
+    The result has the form of `NodeDescription.generic_resources`.
+    """
     return {key.removeprefix("resource:"): amount for key, amount in claims.items() if key.startswith("resource:")}
 
 

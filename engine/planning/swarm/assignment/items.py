@@ -25,7 +25,7 @@ class TaskItem(_Item, frozen=True, kw_only=True):
     """A task of the node. Its key is the task's id.
 
     Attributes:
-        is_balanced: Whether other nodes may still send new connections to it.
+        is_balanced: Whether the load balancers of other nodes may still send new connections to the task.
     """
 
     task: TaskState
@@ -85,12 +85,13 @@ class Backend(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BackendsItem(_Item, frozen=True, kw_only=True):
-    """A service on one network. Its key is `<network id>/<service id>`.
+    """The names, virtual addresses and tasks of a service on one network. Its key is `<network id>/<service id>`.
 
     Attributes:
         names: The service's name and its aliases.
         vips: The service's virtual addresses; none in the mode dnsrr.
-        draining: The tasks that wait until all nodes have applied this item.
+        draining: The tasks that are to be stopped, but keep running until all nodes have applied this item, and so have
+            taken them out of their load balancers.
     """
 
     network_id: str
@@ -103,14 +104,16 @@ class BackendsItem(_Item, frozen=True, kw_only=True):
 class PortsItem(_Item, frozen=True, kw_only=True):
     """A service's ports in the routing mesh. Its key is the service's id.
 
-    While an update changes the ports, a task keeps those of its own revision. A port's place is `PortConfig.place`.
+    During an update that changes the ports, each task keeps the ports of the revision from which it was created. Below,
+    a "place" is a published port with its protocol, such as `8080/tcp` (`PortConfig.place`).
 
     Attributes:
-        serving: How many serving tasks each node has.
+        serving: For each node, the number of its tasks that accept connections.
         subnets: The subnets of the tasks' networks.
-        serving_ipv6: By place, how many of each node's tasks answer IPv6.
-        former_targets: By revision and place, the target ports that differ; 0 if the revision lacks the port.
-        serving_at: Replaces `serving` at the places in `former_targets`.
+        serving_ipv6: For each place and node, the number of tasks that accept IPv6 connections.
+        former_targets: For each older revision and place, the target port if it differs from the current one; 0 if that
+            revision does not publish the port.
+        serving_at: Like `serving`, for each place in `former_targets`. At those places it applies instead of `serving`.
         draining: See `BackendsItem`.
     """
 
@@ -133,8 +136,8 @@ class PeersItem(_Item, frozen=True, kw_only=True):
 
     Attributes:
         port: The UDP port of VXLAN.
-        mesh_vni: The VXLAN id of the ingress network, like the other `mesh_` fields.
-        other_addresses: The further addresses of all nodes.
+        mesh_vni: The VXLAN id of the ingress network. The other `mesh_` fields describe that network too.
+        other_addresses: The addresses that nodes have besides the one for their data path.
         has_ipv6: Whether any node has an IPv6 address.
     """
 

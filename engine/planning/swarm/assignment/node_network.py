@@ -37,8 +37,9 @@ Each has the IPv4 addresses of the node's running containers on a network, or th
 class NamePriority(enum.IntEnum):
     """The precedence among objects with the same DNS name, across all networks of a client. The highest wins.
 
-    Managers name services and tasks. Any node can name its standalone containers, and a task's hostname may contain its
-    node's.
+    Names of services and tasks come from the managers, so they win. Names of containers rank lowest, because any node
+    can choose those of its standalone containers. A node can also influence a task's hostname, which may contain the
+    node's hostname.
     """
 
     CONTAINER = 0
@@ -55,7 +56,10 @@ class OverlayName(NamedTuple):
 
 
 class OverlayPlan:
-    """One overlay network on a node. The first of `names` with an address answers reverse lookups for it."""
+    """The DNS names and virtual addresses of one overlay network on a node.
+
+    If several entries of `names` have the same address, a reverse lookup returns the first.
+    """
 
     def __init__(self, network: SwarmNetworkState, services: Iterable[BackendsItem], roll: Roll) -> None:
         self.network = network
@@ -121,7 +125,10 @@ def _mac_of(member: Backend | ContainerAttachment) -> str:
 
 
 def plan_overlays(assigned: Assigned, local: Networks, rolls: Mapping[str, Roll]) -> list[OverlayPlan]:
-    """Return the assigned overlay networks of which the node has its copy. `rolls` is by network id."""
+    """Return a plan for each assigned overlay network that already exists locally on this node.
+
+    `rolls` has, by network id, the addresses that the nodes have reported in a roll call (see `Roll`).
+    """
     services: dict[str, list[BackendsItem]] = {}
     for item in assigned.all(BackendsItem).values():
         services.setdefault(item.network_id, []).append(item)

@@ -82,7 +82,10 @@ class AddressBook:
 def free_address(
     pools: Sequence[Pool], taken: Collection[str], chosen: str, cursors: Mapping[str, str]
 ) -> tuple[Pool, str]:
-    """Like `next_in_pools`, for a choice that has come from another node. Raises Rejected."""
+    """Return a free address and its pool, as `next_in_pools` does. Raises Rejected.
+
+    `chosen` is a requested address, or "" for any. It may come from another node, so an IPv6 zone (`%eth0`) is refused.
+    """
     if "%" in chosen:  # Python accepts the zone of an IPv6 address, and the kernels of the other nodes do not.
         raise Rejected(Reason.INVALID, f"invalid IPv6 address: {chosen}")
     return next_in_pools(pools, taken, chosen, cursors)
@@ -212,7 +215,7 @@ def _check_mac_address(network: SwarmNetworkState, attachment: ContainerAttachme
 
 
 def plan_withdrawals(views: SwarmViews, network: SwarmNetworkState) -> tuple[Command, ...]:
-    """Mark the addresses that the network's IPAM plugin gets back."""
+    """Return the commands that mark unneeded addresses as withdrawn, so that they are released to the IPAM plugin."""
     surplus = PluginAddresses(views, network).surplus(taken_addresses(views, network))
     return tuple(WithdrawGrant(network_id=network.id, grant=grant) for grant in surplus[:STEP_COMMANDS])
 

@@ -1,7 +1,7 @@
-"""One transaction for one service, while the planners write it.
+"""The draft of one transaction for one service, to which the planners add their commands in turn.
 
-Each command is applied to the draft's own states at once, by the real deciders. A planner therefore sees the work of
-those before it, and a task is made, placed and given its addresses in one commit.
+Each command is applied at once to the draft's copy of the states, by the same deciders that the log uses. A planner
+therefore sees the work of earlier planners, and a task is created, placed and given its addresses in one commit.
 """
 
 from __future__ import annotations
@@ -161,7 +161,10 @@ class Draft:
         return itertools.takewhile(lambda _: len(self._commands) < limit, items)
 
     def age_ns(self, owner: str, moment: int) -> int:
-        """Return the least time that has passed since a timestamp in the state of the task or node `owner`."""
+        """Return how much time has certainly passed since `moment`, a timestamp of the task or node `owner`.
+
+        It is measured with the stopwatch, so changes of the wall clock do not affect it.
+        """
         return self._reading - self.views.stopwatch.reading_at(owner, moment, self._reading)
 
     def ran_ns(self, task: TaskState) -> int:
@@ -169,10 +172,11 @@ class Draft:
         return self.age_ns(task.id, task.running_at) - self.age_ns(task.id, task.seen_at) if task.running_at else 0
 
     def has_waited(self, owner: str, since: int, wait_ns: int) -> bool:
-        """Return whether `wait_ns` have passed since a moment. If not, the service is planned again then.
+        """Return whether `wait_ns` have passed since the timestamp `since`. If not, set `due_at` to plan again then.
 
-        Without a leader, no node could report that it is back, or that a task has failed. That time does not count, and
-        each term repeats a wait up to REPORTS_NS. It repeats no more, or elections could keep a long wait from ending.
+        While the swarm has no leader, no node can report that it is back or that a task has failed. So a new leader
+        also waits from the beginning of its own term, for `wait_ns` but at most REPORTS_NS. Without that cap, frequent
+        elections could keep a long wait from ever ending.
         """
         left_ns = max(wait_ns - self.age_ns(owner, since), min(wait_ns, REPORTS_NS) - self._led_ns)
         if left_ns > 0:
@@ -181,14 +185,15 @@ class Draft:
         return left_ns <= 0
 
     def watched_ns(self, task: TaskState) -> int:
-        """Return the part of `ran_ns` that is within the leader's term."""
+        """Return for how long an ended task was seen running (`ran_ns`), counting only the current leader's term."""
         return min(self.ran_ns(task), self._led_ns - self.age_ns(task.id, task.seen_at))
 
     def if_recent(self, task: TaskState, at: int, window_ns: int) -> int | None:
-        """Convert a timestamp in a task's origin to this plan's clock; None if it is older than `window_ns`.
+        """Convert `at`, a timestamp in `task.origin`, to this plan's clock; None if it is older than `window_ns`.
 
-        Each plan rewrites the times that it passes on, so they and the task's `created_at` are from one reading of a
-        clock. The window begins anew with each term, because the stopwatch may have missed any time before that.
+        Each plan converts the timestamps that it passes on to a new task. So `at` and the task's `created_at` come from
+        the same clock, and their difference is reliable. A timestamp from before the current leader's term also gives
+        None, because the stopwatch may have missed time before that term.
         """
         age_ns = task.created_at - at + self.age_ns(task.id, task.created_at)
         return self.now - age_ns if age_ns < min(window_ns, self._led_ns) else None

@@ -80,7 +80,12 @@ def _may_return(draft: Draft, task: TaskState) -> bool:
 
 
 def settle_evictions(draft: Draft) -> None:
-    """Let a node that has come back keep each task whose replacement has no node yet. Make other shutdowns final."""
+    """Take back or confirm the provisional shutdowns of tasks on nodes that seemed lost.
+
+    If the node is back and the task's replacement has no node yet, the task stays and the replacement is removed. The
+    shutdown becomes final if the replacement has a node, or if the node is back but the task is outdated or may not
+    stay there.
+    """
     for task in draft.limited(task for task in draft.tasks if task.provisional and task.occupies):
         successors = [other for other in draft.slots[task.slot].values() if other.serial > task.serial]
         node = draft.views.nodes.get(task.node_id)
@@ -125,7 +130,7 @@ def is_lost(draft: Draft, node: NodeState | None) -> bool:
 
 
 def end_unattended(draft: Draft) -> None:
-    """End unwanted tasks whose end no node will report."""
+    """Mark tasks as ended that should stop, but have no node that could report it: none at all, or a lost one."""
     for task in draft.limited(draft.tasks):
         if task.is_wanted or task.has_ended:
             continue

@@ -1,7 +1,7 @@
-"""The leader's planners in their order, and which services need them.
+"""Runs the leader's planners in order, for each service that needs a new plan.
 
-A plan depends only on the views and the time. What `Orchestrator` remembers saves work and changes no result, so a new
-leader begins with a new one.
+A plan depends only on the views and the time. The state of `Orchestrator` is only a cache that changes no result, so a
+new leader can start with an empty one.
 """
 
 from __future__ import annotations

@@ -110,9 +110,10 @@ def _has_failed(draft: Draft, task: TaskState, policy: UpdatePolicy) -> bool:
 
 
 def delays_update(draft: Draft, task: TaskState) -> bool:
-    """Whether a task of the running update was given up, but the policy's delay after its start is not over.
+    """Whether a task of the current update was shut down, but the update's delay since its start has not passed.
 
-    Otherwise a version that crashes would reach all slots sooner than one that works.
+    Such a task still holds up the update. Otherwise a version that crashes would reach all slots sooner than one that
+    works.
     """
     service = draft.service
     is_updating = service.is_present and service.update is not None and service.update.is_active

@@ -159,7 +159,10 @@ class Needs:
 
 
 class SpreadTree:
-    """Nodes, grouped by the value of each of the labels in turn. A task goes to the group that has fewest."""
+    """A tree of nodes with one level for each spread label, such as the zone and then the rack.
+
+    At each level, a new task goes to the branch that has the fewest tasks of the service.
+    """
 
     def __init__(self, candidates: Sequence[Candidate], labels: Sequence[str]) -> None:
         self._replicas = sum(candidate.replicas for candidate in candidates)
