@@ -37,7 +37,10 @@ class DryRuns:
         self._latest.appendleft(_DryRun(cause, self._store.clock.now_ns(), frozenset(container_ids)))
 
     def claims_for(self, cause: Cause, *, dry_run: bool) -> Claims:
-        """Return the claims that a prune must respect. A dry run ignores containers that its command would remove."""
+        """Return the claims that a prune must respect.
+
+        For a dry run, the containers that an earlier dry run of the same client command has listed count as removed.
+        """
         now_ns = self._store.clock.now_ns()
         same = (run for run in self._latest if dry_run and is_same_command(run.cause, cause, now_ns - run.at))
         gone = next((run.container_ids for run in same), frozenset())

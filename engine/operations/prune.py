@@ -67,10 +67,10 @@ def matches_label_filters(filters: Filters, labels: Mapping[str, str] | None) ->
 
 @contextmanager
 def single_prune(lock: trio.Lock) -> Iterator[None]:
-    """Hold the lock of a prune.
+    """Hold `lock` during the block, so that only one prune runs at a time. This never waits for the lock.
 
     Raises:
-        Rejected: Another prune has it.
+        Rejected: Another prune is running.
     """
     try:
         lock.acquire_nowait()

@@ -46,8 +46,9 @@ class ContainerConsole:
     ) -> StreamEnd:
         """Attach a socket until the client disconnects, or until the exit of the process is in the log.
 
-        Only then may the client see the end of its stream, so that later requests (`inspect`, `network rm`) agree with
-        it. `early_input` is what has been read from the socket already.
+        The client must not see the end of its stream before the exit is in the log. Otherwise its next request, such as
+        `inspect` or `network rm`, could still find the container running. `early_input` is the input that was already
+        read from the socket.
         """
         end = StreamEnd(reason="aborted")
         async with trio.open_nursery() as nursery:

@@ -254,7 +254,10 @@ class CreateOperations:
         """Warn of user-defined networks that are cut off. The API has no warnings in its answer to a start."""
         views = self._store.views
         state = views.containers.get(container_id)
-        found = (views.networks.lookup(each.network_id or each.name) for each in (state.networks if state else ()))
+        found = (
+            views.networks.lookup(attachment.network_id or attachment.name)
+            for attachment in (state.networks if state else ())
+        )
         return await subnet_warnings(self._networks, found)
 
 

@@ -50,7 +50,7 @@ class DependencyWait:
                 return _unmet(pending, f"{problem} after {self._timeout_s} seconds (dependency-timeout)")
             with trio.move_on_at(deadline):
                 watched = (now, store.container(pending.container_id))
-                await until_first(*(partial(store.until_container_changes, each) for each in watched))
+                await until_first(*(partial(store.until_container_changes, container) for container in watched))
         return ""
 
     def _check(self, state: ContainerState) -> tuple[Dependency | None, str]:

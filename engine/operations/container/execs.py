@@ -50,7 +50,7 @@ class ExecClient(Protocol):
         ...
 
     def abandon(self) -> None:
-        """Leave the end of the connection to the copier."""
+        """Give up the connection without ending it, because the supervisor's copier now serves it and will end it."""
         ...
 
 
@@ -168,8 +168,9 @@ class ExecOperations:
 
         Args:
             state: The exec, as `starting` yields it.
-            command: The request, whose `tty` decides whether the client gets frames, whatever the process has. A client
-                without frames has one output, and so no standard error (moby daemon/server/router/container/exec.go).
+            command: The request to start. Its `tty` decides whether the client gets a raw or a multiplexed stream,
+                whether or not the process has a terminal. A raw stream has no separate standard error (moby
+                daemon/server/router/container/exec.go).
             client: Attached before the process starts, so that it gets all output.
             send_error: Tells the client why the start has failed.
             cause: Who starts the exec.
@@ -246,7 +247,10 @@ class ExecOperations:
         return state
 
     def is_running(self, state: ExecState) -> bool:
-        """Return True from the request on, as moby does: output may reach a client before the start is in the log."""
+        """Return whether an exec counts as running, which it does as soon as its start is requested, as in moby.
+
+        The log alone would be too late: a client may get output before the start is recorded.
+        """
         if state.status in (ExecStatus.STARTING, ExecStatus.RUNNING):
             return True
         return state.exec_id in self._accepted and state.status is not ExecStatus.EXITED

@@ -363,8 +363,10 @@ class ContainerOperations:
         """Remove a container, and wait until that is done.
 
         With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
-        A prune gives its guard as `prune_check`, which also decides about the protection. `requester` is the user for
-        whom a reactor removes it, and whom undo names.
+
+        A prune passes `Claims.guard` as `prune_check`. That check runs in the commit, and replaces the usual refusal to
+        remove a protected container. If a reactor removes the container on behalf of a user, `requester` is that user's
+        request, to which `docker undo` attributes the removal.
         """
         store = self._store
         container_id = state.container_id

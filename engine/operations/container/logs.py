@@ -48,7 +48,7 @@ class ContainerLogs:
     ) -> AsyncIterator[bytes]:
         """Open a log, and return its rendered lines. They stay readable if the container is removed afterwards.
 
-        `charge` pays for lines that wait for the client. A chunk may be empty.
+        `charge` accounts for the memory of lines that the client has not read yet. A chunk may be empty.
 
         Raises:
             Rejected: The container is being removed, or its log driver cannot be read.

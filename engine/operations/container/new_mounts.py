@@ -33,9 +33,9 @@ class NewMounts:
         self._plugins = plugins
 
     async def with_plugins(self, facts: RuleFacts, host: HostConfig, cause: Cause) -> tuple[RuleFacts, list[str]]:
-        """Return the facts with the volume plugins that a container names, and warnings.
+        """Look up the volume plugins that a new container names. Return `facts` with those drivers added, and warnings.
 
-        Volumes that it names and that only a plugin has enter the log.
+        If the container names a volume that exists in a plugin but not in the log, that volume is recorded in the log.
         """
         mounts = [mount for mount in host.mounts or () if mount.type == "volume"]
         drivers = [mount.volume_options.driver_config for mount in mounts if mount.volume_options is not None]
@@ -47,14 +47,17 @@ class NewMounts:
         return facts, warnings
 
     async def create_in_plugins(self, command: CreateContainer, facts: RuleFacts) -> Sequence[CreateVolume]:
-        """Have plugins create their new volumes, and return the commands for all volumes of the container."""
+        """Create the container's new plugin volumes in their plugins, and return the commands for all its volumes."""
         volumes = volumes_of(command, facts.volume_drivers)
         for volume in volumes:
             await self._plugins.create(volume)
         return volumes
 
     async def checked(self, command: CreateContainer, facts: RuleFacts, *, writable_submounts: bool) -> CreateContainer:
-        """Check that the sources of binds exist, unpack the images, and note whether a volume needs a copy-up."""
+        """Check a new container's volumes and bind sources, and unpack the images that it uses.
+
+        The returned command says in `needs_copy_up` whether a volume may have to be filled from the image.
+        """
         ids.check_volumes(self._store, command, facts.volume_drivers)
         if writable_submounts:
             command = replace(command, mounts=tuple(map(_with_writable_submounts, command.mounts)))

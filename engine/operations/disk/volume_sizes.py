@@ -28,8 +28,9 @@ MARGIN_SHARE_MIN = 0.01
 class VolumeSizeWatch:
     """Knows which volumes exceed undo's `max-size`.
 
-    Measuring reads whole trees, so `docker info` cannot wait for it. It is repeated only when the free space has
-    changed, up and down together, by so much that a volume may have crossed the limit.
+    Measuring reads whole directory trees, which is too slow for `docker info`, so it runs in the background. It is
+    repeated only when the changes of the free space, in either direction, add up to enough that a volume may have
+    crossed the limit.
     """
 
     def __init__(self, views: Views, retention: RetentionPolicy, watch: DiskWatch, volumes: VolumeReader) -> None:

@@ -65,6 +65,9 @@ class DiskWatch:
 
 
 def interval_s(previous: DiskSpace, current: DiskSpace) -> float:
-    """Return the time until the next reading, while the engine could free space."""
+    """Return the seconds until the next reading of the disk: the less space is free, the sooner.
+
+    This applies only if `keep-free` is set or undo keeps something. Otherwise the caller uses INTERVAL_S_MAX.
+    """
     shortest_s = IDLE_INTERVAL_S_MIN if previous.free - current.free < IDLE_BYTES else INTERVAL_S_MIN
     return min(max(current.free / 2 / WRITE_BYTES_PER_S, shortest_s), INTERVAL_S_MAX)

@@ -31,7 +31,7 @@ STACK_LABEL = "com.docker.stack.namespace"
 
 
 class SwarmBackend(msgspec.Struct, frozen=True, kw_only=True):
-    """This node's part in a swarm, and what the operations on the swarm's objects ask.
+    """This node's membership in a swarm, and the other parts of the engine that swarm operations depend on.
 
     Attributes:
         csi_plugins: Returns the names of the enabled CSI plugins.
@@ -46,7 +46,10 @@ class SwarmBackend(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SwarmAccess:
-    """The swarm as a client of this node sees it. A read-only engine and the past have no `backend`."""
+    """Gives the API access to this node's swarm.
+
+    `backend` is None where no swarm can be reached, as in a read-only engine or a view of an earlier log position.
+    """
 
     def __init__(self, store: StateStore, retention: RetentionPolicy, backend: SwarmBackend | None = None) -> None:
         self._store = store
@@ -75,7 +78,8 @@ class SwarmAccess:
         """Return this node's manager, with views that are up to date if a majority answers.
 
         Raises:
-            Rejected: This node is not a manager, or the swarm goes on without it.
+            Rejected: This node is not a manager, has not yet received the swarm's log, or is excluded from the swarm
+                (`SwarmManager.exclusion`).
         """
         manager = self.membership.manager
         if not await manager.refresh_for_client():

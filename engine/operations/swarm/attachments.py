@@ -21,9 +21,10 @@ async def swarm_endpoints(
     network: str,
     config: EndpointConfig,
 ) -> dict[str, EndpointConfig]:
-    """Return the endpoints that replace the requested one, by network; none if the swarm has no such network.
+    """Attach a container to a network of the swarm, and return the endpoints to use instead of `config`.
 
-    The container must have these endpoints when the stack is closed.
+    The result is keyed by network, and is empty if the swarm has no such network. The attachment is entered into
+    `stack`. The caller must record the endpoints for the container before it closes that stack.
 
     Raises:
         Rejected: The swarm refused the attachment.

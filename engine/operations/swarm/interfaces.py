@@ -42,7 +42,7 @@ class SwarmManager(Protocol):
         ...
 
     async def refresh_for_client(self) -> bool:
-        """Like `refresh`, but a manager that has just started first learns whether it was removed."""
+        """Like `refresh`, but a manager that has just started first finds out whether it was removed from the swarm."""
         ...
 
     async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...
@@ -63,7 +63,7 @@ class SwarmManager(Protocol):
 
     @property
     def exclusion(self) -> str:
-        """Why the swarm is known to go on without this manager; "" if it is not."""
+        """The reason why this manager is known to be excluded from the swarm, such as its removal; otherwise ""."""
         ...
 
     @property

@@ -1,4 +1,4 @@
-"""The options of a service's image. Apart from services.py, which only a manager loads."""
+"""The registry options for a service's image. They are not in services.py, which only a manager imports."""
 
 from __future__ import annotations
 

@@ -68,9 +68,10 @@ class FileOperations(Generic[S]):
         driver: Driver | None,
         templating: Driver | None,
     ) -> str:
-        """Return the new id. No view is read, so this does not wait for a read index.
+        """Create a secret or config, and return its id.
 
-        With a driver, a plugin provides the secret's value instead. A config ignores it.
+        With a `driver`, a plugin provides the secret's value, and `value` is ignored. For a config, `driver` is
+        ignored. This reads no views, so it does not wait for them to be up to date (Raft's read index).
         """
         resource = self._resource
         manager = self._swarm.membership.manager

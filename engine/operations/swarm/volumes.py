@@ -39,7 +39,10 @@ class ClusterVolumes:
         self._volumes = manager.views.volumes
 
     def select(self, filters: Filters) -> list[ClusterVolumeState]:
-        """Return the matching volumes with their secrets. None counts as dangling, because scripts remove those."""
+        """Return the volumes that match the filters, with their secrets decrypted.
+
+        No cluster volume matches `dangling=true`, because cleanup scripts remove whatever that filter lists.
+        """
         return [
             volume.opened(self._manager.open)
             for volume in self._volumes
@@ -50,7 +53,10 @@ class ClusterVolumes:
         ]
 
     def lookup(self, reference: str) -> ClusterVolumeState | None:
-        """Find by name or whole id. The name of a missing local volume must not be taken for the beginning of an id."""
+        """Return the cluster volume with this name or full id, or None.
+
+        Prefixes of ids do not match. Otherwise the name of a missing local volume could select a cluster volume.
+        """
         named = (volume for volume in self._volumes if volume.name == reference)
         return self._volumes.get(reference) or next(named, None)
 

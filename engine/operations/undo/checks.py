@@ -60,7 +60,10 @@ class FileChecks:
         self._placements = placements
 
     async def images_to_pull(self, records: Sequence[KeptState], hold: Hold) -> list[KeptState]:
-        """Hold the content of images and containers, and return one record for each image that lacks some."""
+        """Return one record for each removed image that must be pulled again, because blobs or layers of it are gone.
+
+        The blobs and layers of all `records` are added to `hold`, so that they are not discarded during the undo.
+        """
         pulls: dict[str, KeptState] = {}
         for record in records:
             await hold.add(layers=_layers_of(record))
@@ -107,7 +110,10 @@ class FileChecks:
                 raise Rejected(Reason.CONFLICT, f"the key of the secrets of {removed} was erased")
 
     async def fuller_volumes(self, records: Sequence[KeptState], sizes: limits.Sizes) -> list[str]:
-        """Point out earlier removals of the same volumes that have more data, as after a second `down -v`."""
+        """Return a warning for each restored volume that had more data at an earlier removal.
+
+        For example, after `down -v`, `up` and another `down -v`, the newest removal has an almost empty volume.
+        """
         removals = removals_of(self._store.views.kept.listed())
         histories = volume_histories(self._store.views.kept, records)
         sizes = dict(sizes)
@@ -173,10 +179,10 @@ class HostChecks:
         return warnings
 
     async def without_second_writers(self, selection: Selection, leaving: Collection[str]) -> Selection:
-        """Let a container stay stopped, also at a boot, if one that has come after it runs on its data.
+        """Keep a restored container stopped, also at later boots, if a newer container is running on its data.
 
-        The two have never run together, and a database's lock file does not protect it across containers.
-        `leaving` has the ids of the containers that the undo removes.
+        Two writers could corrupt the data: these two have never run together, and a database's lock file does not work
+        across containers. `leaving` has the ids of the containers that the undo removes, which do not count.
         """
         records = []
         notes = list(selection.notes)
@@ -195,11 +201,17 @@ class HostChecks:
     async def _newer_writer(self, created: ContainerCreated, leaving: Collection[str]) -> str:
         """Return a clause that names a newer container which can write to a removed one's data, or ""."""
         views = self._store.views
-        others = [each for each in views.containers if each.container_id not in leaving and not is_stopped(each)]
-        newer = [each for each in others if _has_come_after(each, created)]
+        others = [
+            container
+            for container in views.containers
+            if container.container_id not in leaving and not is_stopped(container)
+        ]
+        newer = [container for container in others if _has_come_after(container, created)]
         for point in created.mounts:
             data = source_of(point, views) if point.rw else None
-            other = next((each for each in newer if data in sources_of(each, views, writable=True)), None)
+            other = next(
+                (container for container in newer if data in sources_of(container, views, writable=True)), None
+            )
             if data is not None and other is not None and not await self._is_file(data):
                 return f"the newer container {other.name} runs on {data.kind} {data.name}"
         return ""

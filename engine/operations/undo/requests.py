@@ -57,13 +57,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an undo.
 
     Attributes:
-        removal: What the user has chosen.
-        records: What was restored or forgotten.
-        sizes: The bytes that they kept.
-        warnings: What was left out, or has changed outside the engine.
-        errors: What exists again, but could not be started or created by the kernel.
+        removal: The removal that the user has chosen.
+        records: The undo records that were restored or forgotten.
+        sizes: The bytes on disk of those records.
+        warnings: Messages about what was left out, or has changed outside the engine.
+        errors: Messages about objects that are restored in the log, but failed to start or to be set up on the host.
         registries: The host names of the registries from which images may have to be pulled.
-        replaced: What was removed and kept, because it had their names.
+        replaced: The undo records of the objects that `--replace` has removed, because they had the same names.
     """
 
     removal: Removal
@@ -178,14 +178,21 @@ class UndoOperations:
                 check_unlocked(locked)
 
     async def rehearse_records(self, records: Sequence[KeptState], cause: Cause, after: Sequence[Command]) -> list[str]:
-        """Check `restore_records` as if the commands `after` had run. Return the registries to pull from."""
+        """Do a dry run of `restore_records`, as if the commands in `after` had been executed first.
+
+        Returns:
+            The host names of the registries from which images would have to be pulled.
+        """
         selection = await self._with_free_subnets(Selection(records=tuple(records)))
         return _registries(await self._restore(selection, cause, {}, dry_run=True, after=after))
 
     async def restore_records(
         self, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]
     ) -> None:
-        """Restore exactly these records, for a rollback. Also wait for those of an attempt before a crash."""
+        """Restore exactly these undo records, for a rollback, and wait until that is complete.
+
+        This also waits for restores that the same requester began before a crash.
+        """
         if records:
             selection = await self._with_free_subnets(Selection(records=tuple(records)))
             await self._restore(selection, cause, credentials, dry_run=False)

@@ -50,10 +50,10 @@ SETTLE_S = 0.1
 
 
 class UndoWorkflow:
-    """Continues where a request of `docker undo` has ended, also after a crash. It runs after the reactors.
+    """Completes the restores that `docker undo` has recorded, also after a crash. It is started after the reactors.
 
     Args:
-        booted: Set when restart policies have started their containers, on which restored ones may depend.
+        booted: Set once restart policies have started their containers. Restored containers may depend on those.
     """
 
     def __init__(

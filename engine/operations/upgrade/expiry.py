@@ -66,11 +66,17 @@ class UpgradeExpiry:
                 with suppress(Rejected):
                     await self._store.log.execute(*commands, cause=_CAUSE)
         needed = {reference for state in views.upgrades for reference in snapshots_of(state)}
-        needed.update(name for each in views.snapshots if each.held for name in (each.reference, each.spec.source))
+        needed.update(
+            name for snapshot in views.snapshots if snapshot.held for name in (snapshot.reference, snapshot.spec.source)
+        )
         in_use = {state.rollback.keep_as for state in views.upgrades if state.rollback}
         unused = (
-            each for each in views.snapshots.all_ready() if each.reference not in needed and each.name not in in_use
+            snapshot
+            for snapshot in views.snapshots.all_ready()
+            if snapshot.reference not in needed and snapshot.name not in in_use
         )
-        if expired := [each for each in unused if each.expires_at is not None and each.expires_at <= now_ns]:
+        if expired := [
+            snapshot for snapshot in unused if snapshot.expires_at is not None and snapshot.expires_at <= now_ns
+        ]:
             with suppress(Rejected):
                 await self._snapshots.remove(expired, _CAUSE)

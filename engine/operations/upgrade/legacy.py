@@ -16,7 +16,10 @@ from engine.eventlog.store import StateStore
 
 
 async def end_deployments(store: StateStore) -> None:
-    """Make their snapshots ordinary ones, and hand a rollback that has begun to the workflow. Raises DriverError."""
+    """Convert the deployments that versions up to 0.6 have recorded. Raises DriverError.
+
+    Their snapshots become ordinary snapshots. A rollback that had begun is handed over to the rollback workflow.
+    """
     for scope in store.log.live(LEGACY_DEPLOYMENTS):
         commands = _commands(store.log.state(LEGACY_DEPLOYMENTS, scope), store.clock.now_ns())
         await store.log.execute(*commands, cause=Cause(actor=UPGRADE_ACTOR, correlation="start-up"))

@@ -77,7 +77,7 @@ class ProjectObserver:
         return [member_of(observation, self.steady_since_ns(), self._store.views) for observation in observations]
 
     async def settle(self, project: str, say: Say) -> None:
-        """Wait for the containers that are still starting, so that an upgrade is compared with what they can do."""
+        """Wait until a project's containers have finished starting, so that the baseline of an upgrade is accurate."""
         await self.booted.wait()
         exits = {state.container_id: state.exits for state in self.containers(project)}
         is_announced = False
@@ -99,9 +99,10 @@ class ProjectObserver:
             await trio.sleep(INTERVAL_S)
 
     async def pass_stop_signals_on(self, container_ids: Collection[ContainerID]) -> None:
-        """Until cancelled, let the stops of these containers reach the programs behind a shell.
+        """Forward the stop signal of each of these containers to the programs that its shell runs, until cancelled.
 
-        An upgrade also stops services that do not change. One that is killed loses what it had only in memory.
+        A shell as PID 1 often does not forward signals, so its program is killed after the stop timeout and loses what
+        it had only in memory. That matters because an upgrade also stops services that do not change.
         """
         pending = set(container_ids)
         while True:

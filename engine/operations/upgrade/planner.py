@@ -30,7 +30,7 @@ from engine.reactors.settings import LiveSettings
 
 
 class Run(NamedTuple):
-    """A request with its plan.
+    """One invocation of `docker upgrade`: the client's request, with the facts and the plan for it.
 
     Attributes:
         non_data: The writable binds that are system paths, sockets or single files.
@@ -54,7 +54,7 @@ class Run(NamedTuple):
 
 
 class UpgradePlanner:
-    """Plans upgrades without a change. Methods raise Rejected and DriverError."""
+    """Plans upgrades, and changes nothing itself. Methods raise Rejected and DriverError."""
 
     def __init__(
         self,
@@ -149,7 +149,7 @@ class UpgradePlanner:
             saved_data=saved_names,
             absent_data=absent_names,
             unsaved_data=tuple(sorted(map(facts.mounts.describe, coverage.unsaved))),
-            paused_services=tuple(sorted({service_name(each.config.labels) for each in writers} - plan.services)),
+            paused_services=tuple(sorted({service_name(writer.config.labels) for writer in writers} - plan.services)),
         )
 
     def _writes(self, state: ContainerState, sources: Collection[Data]) -> bool:

@@ -51,7 +51,10 @@ class Rehearsed(NamedTuple):
 
 
 class RollbackRehearsal:
-    """Methods raise Rejected for a rollback that would fail, and DriverError."""
+    """Checks whether a rollback would succeed, without changing anything.
+
+    Methods raise Rejected for a rollback that would fail, and DriverError.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,10 @@ class RollbackRehearsal:
     async def check_return(
         self, containers: Sequence[ContainerState], replaced: Sequence[ContainerState], cause: Cause
     ) -> None:
-        """Check that a project's present containers could come back after an upgrade has replaced some of them."""
+        """Before an upgrade, check that a rollback could bring back the project's present `containers`.
+
+        `replaced` are those among them that the upgrade is going to replace.
+        """
         terms = partial(self._retention.unconditional_terms, cause)
         check_kept(list(removal_of(Successors(containers=tuple(replaced), networks=()), self._store.views, terms)))
         running = [state for state in containers if not is_stopped(state)]
@@ -81,7 +87,11 @@ class RollbackRehearsal:
         await self._check_policy(replaced, Rehearsal(self._store.log.newest))
 
     async def rehearse(self, scope: str, rollback: Rollback) -> Rehearsed:
-        """Rehearse a rollback, and again if a container has changed meanwhile: one that starts cannot be removed."""
+        """Do a dry run of a rollback, and return what it would do.
+
+        If it is refused and a container has changed its state meanwhile, it is repeated. The refusal may be temporary:
+        for example, a container cannot be removed while it is starting.
+        """
         store = self._store
         while True:
             settled = [await wait_until_settled(store, member.container_id, pauses=True) for member in rollback.former]

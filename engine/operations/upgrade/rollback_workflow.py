@@ -1,8 +1,8 @@
-"""Carries rollbacks out. If the old containers or their data cannot be restored, it returns to the newer ones.
+"""Performs rollbacks. If the old containers or their data cannot be restored, it brings the newer ones back.
 
-Each step is planned from the present state, so after a crash all steps are run again. The data is copied before
-anything is stopped. It is exchanged after the newer containers are removed and before the older ones are restored, so
-that a restart policy cannot start either on the data of the other.
+Each step is planned from the present state, so after a crash all steps are run again. The snapshots are copied before
+anything is stopped. The data is exchanged after the newer containers are removed and before the older ones are
+restored. So a restart policy can never start one version on the other version's data.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _SETTLED_SNAPSHOT = (SnapshotStatus.ABSENT, SnapshotStatus.READY)
 
 
 class RollbackWorkflow:
-    """Performs the rollback that a project's state has."""
+    """Performs the rollback that is recorded as in progress in a project's `UpgradeState`."""
 
     def __init__(
         self,
@@ -142,7 +142,9 @@ class RollbackWorkflow:
         views = self._store.views
         upgrade = state.numbered(rollback.number)
         earlier = list(filter(None, map(views.snapshots.ready, upgrade.snapshots if upgrade else ())))
-        unsaved = [each.data for each in earlier if not views.snapshots.ready(f"{each.volume}@{rollback.keep_as}")]
+        unsaved = [
+            snapshot.data for snapshot in earlier if not views.snapshots.ready(f"{snapshot.volume}@{rollback.keep_as}")
+        ]
         found = (data if isinstance(data, Folder) else views.volumes.get(data.name) for data in unsaved)
         left_out = {str(snapshot.volume): snapshot.spec.left_out for snapshot in earlier}
         terms = SnapshotTerms(REPLACED_DATA_NS, left_out=left_out, has_any_size=True)
@@ -160,7 +162,7 @@ class RollbackWorkflow:
         checked = [member for member in rollback.wanted if upgrade is None or member.service in upgrade.replicas]
         check = self._observer.new_check(Expectation.unchanged(checked))
         failure = (await self._observer.verdict(state.project, check)).failure
-        saved = [each for each in views.snapshots.all_ready() if each.name.startswith(rollback.keep_as)]
+        saved = [candidate for candidate in views.snapshots.all_ready() if candidate.name.startswith(rollback.keep_as)]
         notes = [
             f"What the host wrote while the engine was down is in the snapshot {snapshot.reference}."
             for snapshot in saved
@@ -203,7 +205,10 @@ class RollbackWorkflow:
             await self._containers.stop_in_order(others, cause)
             await _with_retries(partial(self._snapshots.swap_back, replaced, cause))
         except Rejected as error:
-            return [error.message, *(f"the former data is in the snapshot {each} for seven days" for each in replaced)]
+            return [
+                error.message,
+                *(f"the former data is in the snapshot {reference} for seven days" for reference in replaced),
+            ]
         try:
             await _with_retries(partial(self._restore, rollback.former, cause))
         except Rejected as error:

@@ -47,10 +47,11 @@ class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of `docker rollback`.
 
     Attributes:
-        to: The number of the upgrade to go before; 0 for the default.
-        revision: The revision of a dry run that a user has confirmed, or "" to accept any.
+        to: The number of the upgrade to take back, together with all later ones; 0 for the default.
+        revision: `RollbackResult.revision` of the dry run that the user has confirmed. The rollback is refused if the
+            project has changed since then. "" skips this check.
         force: Go on although other clients have replaced containers since that upgrade.
-        accept_folders: Go on although a folder of that upgrade is gone or was exchanged.
+        accept_folders: Go on although a folder in that upgrade's snapshot is gone, or is another folder now.
     """
 
     to: int = 0
@@ -121,7 +122,9 @@ class RollbackOperations:
         state = self.find(name)
         check_unlocked(state)
         reason = "a user asked to forget it"
-        commands: list[Command] = [DropUpgrade(project=name, number=each.number, reason=reason) for each in state.kept]
+        commands: list[Command] = [
+            DropUpgrade(project=name, number=upgrade.number, reason=reason) for upgrade in state.kept
+        ]
         if state.breakage is not None and state.breakage.number:
             breakage = replace(state.breakage, number=0, remedy="Repair it.")
             commands.append(SetBreakage(project=name, breakage=breakage))
@@ -140,7 +143,11 @@ class RollbackOperations:
     async def roll_back(
         self, name: str, options: RollbackOptions, cause: Cause, credentials: Mapping[str, Credentials]
     ) -> RollbackResult:
-        """Put a project back to before an upgrade, and wait for that. An error means that nothing has changed."""
+        """Return a project to its state before an upgrade, and wait until the rollback has ended.
+
+        If the request is refused, the project is unchanged. A rollback that fails later says so in the result's
+        outcome.
+        """
         store = self._store
         state = self.find(name)
         revision = self._revision(name)
@@ -189,7 +196,9 @@ class RollbackOperations:
     def _revision(self, project: str) -> str:
         """Return a digest that changes with each upgrade, and outside one with each new or removed container."""
         state = self._store.log.state(UPGRADE, project)
-        container_ids = [] if state.open else [each.container_id for each in self._observer.containers(project)]
+        container_ids = (
+            [] if state.open else [container.container_id for container in self._observer.containers(project)]
+        )
         return short(hashlib.sha256(msgspec.json.encode((state.count, bool(state.open), container_ids))).hexdigest())
 
     def _target(self, state: UpgradeState, options: RollbackOptions) -> Upgrade:
@@ -217,12 +226,18 @@ class RollbackOperations:
             problem = f"its snapshot of {min(lost)} was removed" if lost else "it has saved no data"
             raise Rejected(Reason.CONFLICT, f"{problem}; leave out --with-data")
         restore = [snapshot.reference for snapshot in snapshots if options.with_data and snapshot not in exchanged]
-        later = (each for each in state.kept if each.number >= upgrade.number and not each.is_taken_back)
+        later = (
+            kept_upgrade
+            for kept_upgrade in state.kept
+            if kept_upgrade.number >= upgrade.number and not kept_upgrade.is_taken_back
+        )
         return replace(
             rollback_of(upgrade, present, restore, cause, views),
             keep_as=self._snapshots.new_name("rollback-", [snapshot.volume for snapshot in snapshots]),
-            held_versions=tuple(version for each in later for version in each.versions),
-            warnings=tuple(f"The folder {each.volume} was exchanged, and stays as it is." for each in exchanged),
+            held_versions=tuple(version for later_upgrade in later for version in later_upgrade.versions),
+            warnings=tuple(
+                f"The folder {snapshot.volume} was exchanged, and stays as it is." for snapshot in exchanged
+            ),
         )
 
     async def _is_exchanged(self, snapshot: SnapshotState) -> bool:

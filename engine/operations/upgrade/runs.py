@@ -1,4 +1,8 @@
-"""The requests of `docker upgrade`. A run begins an upgrade, and then only tells its client what workflow.py needs."""
+"""Handles the requests of `docker upgrade`.
+
+A request only begins the upgrade; workflow.py performs it. The request then relays the workflow's instructions, such as
+"run `compose up`", to the client.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +42,11 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     Attributes:
         selected: The services of the parts that the user has asked for. It is empty if the project has no containers.
-        registries: The host names of the registries that a preview with `ask` would ask.
-        answers: The answers of the registries, for the next requests.
+        registries: The host names of the registries that a preview with credentials would ask for digests.
+        answers: The digests that the registries have reported, by image name. The client sends them back in its next
+            requests.
         errors: A sentence for each registry that has failed.
-        pins: For each service that is not left out, the names with digests by which its images are pulled.
+        pins: For each service that is not left out, a map from its image names to the `name@digest` to pull instead.
         missing: The services whose own image is not here.
     """
 
@@ -54,10 +59,10 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Instruction(NamedTuple):
-    """A command of Compose for the client.
+    """Tells the client to run a Compose command, such as `compose stop` or `compose up`.
 
     Attributes:
-        pins: The tags to set before it, each with the name of its image.
+        pins: The tags that the client sets before the command, each with the `name@digest` of the image to tag.
     """
 
     step: Step

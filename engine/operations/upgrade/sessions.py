@@ -1,6 +1,7 @@
-"""Connects the client of an open upgrade with its workflow, and lets only that client change the project.
+"""Connects the client of an upgrade in progress with its workflow, and lets only that client change the project.
 
-A session is only in memory. An open upgrade without one has lost its engine, and so is rolled back.
+Sessions exist only in memory. If the log has an upgrade in progress but there is no session for it, the engine was
+restarted in the middle, and the upgrade is rolled back.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ class Step(enum.Enum):
 
 
 class Assignment(NamedTuple):
-    """What the workflow needs to perform an upgrade, but not to take it back.
+    """The parameters with which the workflow performs an upgrade. A rollback does not need them.
 
     Attributes:
         sources: The volumes and folders that get a snapshot.
-        left_out: The paths in each of these folders that do not.
+        left_out: For each folder among `sources`, the paths in it that the snapshot excludes.
         stopped_ids: The containers that must not run during the snapshot. The other writers are paused.
         orphan_ids: The containers to remove.
         stop_timeout_s: The time that the client gets for `compose stop`.
@@ -146,7 +147,11 @@ class Sessions:
         raise Rejected(Reason.CONFLICT, "the upgrade that this request belongs to has ended")
 
     def admitting(self, token: str, projects: Collection[str]) -> AbstractContextManager[None]:
-        """Return the block for a request that changes containers or networks of these projects. `token` may be ""."""
+        """Check that a request may change containers or networks of these projects, and return a context to run it in.
+
+        While a project is being upgraded or rolled back, only requests with its session's `token` are admitted. Other
+        clients pass "".
+        """
         session = self.by_token(token) if token else None
         for project in projects:
             state = self._store.views.upgrades.locked.get(project)

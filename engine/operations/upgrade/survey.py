@@ -24,12 +24,12 @@ from engine.reactors.volume.freezing import users_of
 
 @dataclasses.dataclass
 class Coverage:
-    """What the snapshot of a project would have.
+    """Which volumes and folders the snapshot of a project would include, and which not.
 
     Attributes:
-        sources: The volumes and folders that it has.
+        sources: The volumes and folders that the snapshot includes.
         absent: The volumes and folders that do not exist yet.
-        unsaved: The reason for each one that it leaves out, although the project can write it.
+        unsaved: The volumes and folders that the project can write but the snapshot leaves out, each with the reason.
         refusals: Why the upgrade must not begin.
     """
 
@@ -94,12 +94,16 @@ class DataSurvey:
                 coverage.sources.append(found)
 
         sizes = await self._files.copy_sizes(
-            {data_in(each): mounts.left_out_of(each.name) for each in coverage.sources}
+            {data_in(source): mounts.left_out_of(source.name) for source in coverage.sources}
         )
         obstacles += self._too_large({data: size.file_bytes for data, size in sizes.items()}, mounts)
         # No label can name the data of an orphan, and no new container has it.
-        coverage.unsaved |= {each.data: each.problem for each in obstacles if not mounts.is_labellable(each.data)}
-        coverage.refusals += mounts.refusals([each for each in obstacles if each.data not in coverage.unsaved])
+        coverage.unsaved |= {
+            obstacle.data: obstacle.problem for obstacle in obstacles if not mounts.is_labellable(obstacle.data)
+        }
+        coverage.refusals += mounts.refusals(
+            [obstacle for obstacle in obstacles if obstacle.data not in coverage.unsaved]
+        )
         blocked = {obstacle.data.name for obstacle in obstacles}
         coverage.sources = [source for source in coverage.sources if source.name not in blocked]
         if not coverage.refusals:

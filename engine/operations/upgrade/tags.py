@@ -24,7 +24,10 @@ REQUESTS_MAX = 4
 
 
 class Asked(NamedTuple):
-    """The answers by name, and a sentence for each error. These are not recorded, because a registry writes them."""
+    """The registries' answers by image name, and a message for each error.
+
+    The error messages are not recorded in the log, because their text comes from a registry.
+    """
 
     answers: dict[str, Answer]
     errors: list[str]

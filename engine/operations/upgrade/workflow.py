@@ -236,11 +236,14 @@ class UpgradeWorkflow:
         container_ids = tuple(container.container_id for container in containers)
         breakage = state.breakage
         if breakage is not None:
-            broken_ids = {*breakage.container_ids, *(each.state.container_id for each in unrepaired if each.state)}
+            broken_ids = {
+                *breakage.container_ids,
+                *(problem.state.container_id for problem in unrepaired if problem.state),
+            }
             left = tuple(sorted(broken_ids.intersection(container_ids)))
             breakage = replace(breakage, container_ids=left) if left else None
-        new = (each for each in containers if each.container_id not in upgrade.container_ids)
-        crashed = {service_name(each.config.labels) for each in new if each.restart_count} - {
+        new = (container for container in containers if container.container_id not in upgrade.container_ids)
+        crashed = {service_name(container.config.labels) for container in new if container.restart_count} - {
             p.service for p in unrepaired
         }
         outcome = messages.kept(project, upgrade, crashed, [problem.text for problem in unrepaired], breakage)
@@ -275,7 +278,9 @@ class UpgradeWorkflow:
             return
         present = await self._observer.members(project)
         saved = upgrade.snapshots[: len(upgrade.saved_data)]
-        restore = [each for each in upgrade.snapshots if each in saved or store.views.snapshots.ready(each)]
+        restore = [
+            reference for reference in upgrade.snapshots if reference in saved or store.views.snapshots.ready(reference)
+        ]
         rollback = rollback_of(upgrade, present, restore if has_run else (), upgrade.by, store.views)
         keep_as = self._snapshots.new_name("rollback-", rollback.restored_volumes)
         rollback = after_failure(replace(rollback, keep_as=keep_as, may_have_written=has_run), state, failure)

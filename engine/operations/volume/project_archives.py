@@ -89,7 +89,7 @@ class ProjectArchives:
         cause: Cause,
         commands: Sequence[Command] = (),
     ) -> tuple[list[str], Mapping[str, str], list[str]]:
-        """Create the volumes of an archive, and fill empty folders. Return their names, the images, and warnings.
+        """Import a project's archive: create its volumes, and fill its folders, which must be empty or missing.
 
         Args:
             project: The project that the archive must be of.

@@ -1,4 +1,7 @@
-"""The steps in which a restore by a swap differs from one in place. `SnapshotOperations.restore` runs them."""
+"""The two ways to restore a snapshot: swap a copy with the volume's directory, or overwrite the files in place.
+
+This module has only the steps in which they differ. `SnapshotOperations.restore` runs them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ Sizes = Mapping[VolumeName, int]
 
 
 class Restore(Protocol):
-    """The part of a restore for one kind of data. No method changes the data; the reactor does, after the commit."""
+    """The preparation of a restore, either by swap or in place.
+
+    No method changes the data that is being restored. The snapshot reactor does that, after the commit.
+    """
 
     async def prepare(self, progress: Progress, cause: Cause) -> Sizes:
         """Do what is possible while containers still use the data."""
@@ -33,7 +39,11 @@ class Restore(Protocol):
 
 @dataclass
 class SwapRestore:
-    """Copies the snapshots. Each copy is then swapped with its volume's files, which saves those."""
+    """Prepares a restore by swap: it copies each snapshot.
+
+    The reactor later swaps each copy with its volume's directory. That preserves the former files, so they need no
+    separate saving.
+    """
 
     reactor: SnapshotReactor
     volumes: VolumeReader
@@ -56,7 +66,10 @@ class SwapRestore:
 
 @dataclass
 class InPlaceRestore:
-    """Saves the files of the held folders and volumes. Each is then overwritten from its snapshot."""
+    """Prepares a restore in place: it saves the present files of the folders and volumes.
+
+    No container may start on them meanwhile. The reactor later overwrites each from its snapshot.
+    """
 
     reactor: SnapshotReactor
     requests: Sequence[CreateSnapshot]

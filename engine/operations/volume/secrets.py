@@ -23,7 +23,9 @@ from engine.eventlog.store import StateStore
 async def with_encrypted_options(
     store: StateStore, commands: Iterable[CreateVolume]
 ) -> AsyncIterator[list[CreateVolume]]:
-    """Yield the commands in a form that may enter the log. Afterwards, erase the keys that no volume has got.
+    """Yield the commands with their secret options encrypted, for the caller to execute in the block.
+
+    Afterwards, the new keys that no volume uses are erased, for example because the commit failed.
 
     Raises:
         DriverError: A key cannot be stored.

@@ -105,9 +105,10 @@ _MANUAL = SnapshotTerms()
 
 
 class SnapshotOperations:
-    """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing.
+    """Creates, restores and removes snapshots. A method that raises Rejected or DriverError has changed nothing.
 
-    The exception is a restore that fails and cannot be taken back: its data stays held, and the error says so.
+    The exception is a restore that fails halfway and cannot be taken back. No container can start on its data then, and
+    the error says so.
     """
 
     def __init__(
@@ -139,7 +140,11 @@ class SnapshotOperations:
     async def existing(
         self, sources: Iterable[VolumeState | Folder], required: Collection[str] = ()
     ) -> list[VolumeState | Folder]:
-        """Leave out the folders that do not exist, and those that cannot have snapshots unless they are required."""
+        """Return the sources that can get a snapshot, and log a warning for each of the others.
+
+        A folder that does not exist is always skipped. For any other problem, DriverError is raised if the source's
+        name is in `required`.
+        """
         found: list[VolumeState | Folder] = []
         for source in sources:
             try:
@@ -153,12 +158,14 @@ class SnapshotOperations:
     async def check_folders(
         self, restored: Iterable[Data], own: Collection[str] = (), *, may_pause: bool = False
     ) -> list[ContainerState]:
-        """Raise Rejected unless the folders among the data can be restored once the containers `own` have stopped.
+        """Raise Rejected unless the folders in `restored` can be restored once the containers in `own` have stopped.
 
-        Unlike `_check_unused`, this also finds writers that reach a folder through a symbolic link.
+        Another running container that can write to one of the folders prevents that. Unlike `_check_unused`, this also
+        finds writers that reach a folder through a symbolic link.
 
         Returns:
-            With `may_pause`, the containers that may run on, because they only mount a folder above one of them.
+            With `may_pause`, the containers that mount only a parent of a restored folder. They need to be paused
+            during the restore, but not stopped.
         """
         views = self._store.views
         above = {}
@@ -204,11 +211,12 @@ class SnapshotOperations:
         terms: SnapshotTerms = _MANUAL,
         stop_writers: StopWriters | None = None,
     ) -> list[str]:
-        """Take snapshots at one moment, and return their references. Without a name, it is the time.
+        """Take snapshots of several volumes and folders at the same moment, and return their references.
 
-        `stop_writers` is called when most files are copied. The writers that still run after it are paused.
+        If `name` is "", the current time is used as the name. `stop_writers` is called when most files are copied.
+        Containers that can write to the data and still run after that call are paused for the rest of the copy.
         """
-        volumes = [await self._identified(each) for each in volumes]
+        volumes = [await self._identified(volume) for volume in volumes]
         name = name or self.new_name("", [volume.name for volume in volumes])
         check_snapshot_name(name)
         requests = [self._request(f"{volume.name}@{name}", volume, volume, terms) for volume in volumes]
@@ -259,9 +267,9 @@ class SnapshotOperations:
         """
         data = [snapshot.data for snapshot in snapshots]
         existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None and not may_pause)
-        keep_as = keep_as or self.new_name("before-restore-", [each.name for each in data])
-        requests = [await self._restore_request(each, keep_as, existing.get(each.volume), terms) for each in snapshots]
-        swapped = [each for each, request in zip(snapshots, requests, strict=True) if not request.is_in_place]
+        keep_as = keep_as or self.new_name("before-restore-", [target.name for target in data])
+        requests = [await self._restore_request(snap, keep_as, existing.get(snap.volume), terms) for snap in snapshots]
+        swapped = [snapshot for snapshot, request in zip(snapshots, requests, strict=True) if not request.is_in_place]
         swaps = SwapRestore(self._reactor, self._volumes, _swapped(requests), swapped, existing)
         in_place = InPlaceRestore(self._reactor, _in_place(requests))
         parts: Sequence[Restore] = (swaps, in_place)
@@ -276,7 +284,7 @@ class SnapshotOperations:
             # 2. Hold the folders. A container that has started before the hold would write while its folder is saved.
             above = await self.check_folders(data, may_pause=True) if may_pause else []
             async with self._reactor.freezer.holding(in_place.requests, above, cause):
-                paused = {each.container_id for each in await self.check_folders(data, may_pause=may_pause)}
+                paused = {container.container_id for container in await self.check_folders(data, may_pause=may_pause)}
                 self._check_unused(data, paused)
                 # 3. Save the present data. If a snapshot or a volume was removed meanwhile, files may be missing.
                 for part in () if terms.discards_present else parts:
@@ -332,7 +340,7 @@ class SnapshotOperations:
         if must_be_unused:  # This closes no race. It only refuses before a long copy is made in vain.
             self._check_unused(data)
             await self.check_folders(data)
-        existing = {volume.name: volume for each in data if (volume := self._store.views.volumes.get(each.name))}
+        existing = {volume.name: volume for target in data if (volume := self._store.views.volumes.get(target.name))}
         for volume in existing.values():
             check_own_files(volume)
         await self.rehearse(snapshots)
@@ -358,9 +366,9 @@ class SnapshotOperations:
 
     async def shares_among(self, data: Iterable[Data]) -> list[str]:
         """Return a sentence, without a full stop, for each volume or folder on a network or FUSE file system."""
-        found = [(each, await self._files.remote_type(each)) for each in dict.fromkeys(data)]
+        found = [(item, await self._files.remote_type(item)) for item in dict.fromkeys(data)]
         problem = "and a restore does not overwrite files on a network or FUSE file system"
-        return [f"{each.name} is on {kind}, {problem}" for each, kind in found if kind]
+        return [f"{item.name} is on {kind}, {problem}" for item, kind in found if kind]
 
     async def restore_warnings(self, snapshots: Iterable[SnapshotState]) -> list[str]:
         """Return what a restore of these snapshots may not bring back."""
@@ -381,8 +389,10 @@ class SnapshotOperations:
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
         self._check_unused(snapshot.data for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
-            SwapSnapshotBack(reference=each.reference, at=store.clock.now_ns(), size_bytes=sizes.get(each.volume, 0))
-            for each in snapshots
+            SwapSnapshotBack(
+                reference=snapshot.reference, at=store.clock.now_ns(), size_bytes=sizes.get(snapshot.volume, 0)
+            )
+            for snapshot in snapshots
         ]
         await store.log.execute(*commands, cause=cause)
         await self._wait_for_swaps(snapshot.reference for snapshot in snapshots)
@@ -450,7 +460,11 @@ class SnapshotOperations:
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
     ) -> Sequence[str]:
-        """Make snapshots from the requested directories of an archive, all or none. Return files that lost rights."""
+        """Create snapshots from the requested directories of a tar archive, all or none.
+
+        Returns:
+            The paths of the files that were unpacked without their setuid bit, setgid bit or capabilities.
+        """
         async with self._begun(list(filter(None, requests.values())), cause):
             return await self._reactor.unpack(requests, archive, cause)
 
@@ -474,16 +488,19 @@ class SnapshotOperations:
         await self._reactor.require_disks([])
 
     async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause, *first: Command) -> None:
-        """Remove snapshots in one transaction with the commands `first`, and wait until their names are free."""
+        """Remove snapshots, and wait until their names are free.
+
+        The commands in `first` are executed at the beginning of the same transaction.
+        """
         commands = [RemoveSnapshot(reference=snapshot.reference) for snapshot in snapshots]
         references = {snapshot.reference for snapshot in snapshots}
-        given_up = (each for each in self._store.views.snapshots.stuck() if each.spec.source in references)
-        abandons = [AbandonSwap(reference=each.reference) for each in given_up if each.reference not in references]
+        given_up = (stuck for stuck in self._store.views.snapshots.stuck() if stuck.spec.source in references)
+        abandons = [AbandonSwap(reference=stuck.reference) for stuck in given_up if stuck.reference not in references]
         await self._store.log.execute(*first, *abandons, *commands, cause=cause)
         await self._wait_while((command.key for command in commands), _ENDING)
 
     def new_name(self, prefix: str, volumes: Collection[str]) -> str:
-        """Return a name with the time that no snapshot of these volumes has."""
+        """Return a snapshot name from `prefix` and the current time, which none of these volumes uses yet."""
 
         def is_taken(name: str) -> bool:
             states = (self._store.log.newest(SNAPSHOT, f"{volume}@{name}") for volume in volumes)
@@ -581,8 +598,8 @@ class SnapshotOperations:
                     Reason.FORBIDDEN, f"cannot discard the data of {name}: the label {KEEP_LABEL} protects it"
                 )
             size = sizes.get(name, 0)
-            repaired = (each for each in store.views.snapshots.stuck() if is_within(each.data, request.data))
-            commands += (AbandonSwap(reference=each.reference) for each in repaired)
+            repaired = (stuck for stuck in store.views.snapshots.stuck() if is_within(stuck.data, request.data))
+            commands += (AbandonSwap(reference=stuck.reference) for stuck in repaired)
             commands.append(
                 SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=keep and name not in created)
             )
@@ -608,11 +625,11 @@ def _covers(outer: SnapshotState, inner: SnapshotState) -> bool:
 
 
 def _in_place(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
-    return [each for each in restores if each.is_in_place]
+    return [restore for restore in restores if restore.is_in_place]
 
 
 def _swapped(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
-    return [each for each in restores if not each.is_in_place]
+    return [restore for restore in restores if not restore.is_in_place]
 
 
 def _in_use(data: Data, container: ContainerState) -> Rejected:
