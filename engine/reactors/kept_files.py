@@ -108,7 +108,10 @@ class KeptFileReactor:
         return disks
 
     async def delete_leftovers(self) -> DiskSpace:
-        """Like `empty_trash`, but also delete what failed pulls have left. Both go before any data does."""
+        """Like `empty_trash`, but first delete unused image content, such as the remains of failed pulls.
+
+        When space is short, this comes before any of a user's data is discarded.
+        """
         await log_failure(partial(self._images.prune, "a shortage of space"), "cannot delete unused content")
         return await self.empty_trash()
 
@@ -178,9 +181,9 @@ class KeptFileReactor:
                 owners = {record.removed.key_owner for record in done} - keys_in_use(store.views) - {""}
                 await store.vault.erase(*sorted(owners))
                 links = [
-                    each
+                    command
                     async for record in Yielding(done)
-                    for each in self._placements.moved(f"kept/{record.kept_id}", None)
+                    for command in self._placements.moved(f"kept/{record.kept_id}", None)
                 ]
                 reports = [ReportKeptDiscarded(kept_id=record.kept_id) for record in done]
                 await store.execute_in_batches([*links, *reports], CAUSE)

@@ -1,8 +1,9 @@
-"""Knows which folders of the data root are mounts or links, and keeps the engine away from one whose disk is missing.
+"""Tracks which folders of the data root are mount points or symbolic links, and refuses one whose disk is missing.
 
 An empty mount point looks like any empty folder, so only the log can tell that a disk belongs there. A new mount or
-link is recorded as soon as it is seen. The record moves and ends with its volume's folder. It also ends when a person
-accepts the change. Paths are relative to the data root.
+link (a "placement") is recorded as soon as it is seen. When a volume's folder is moved or deleted, its placement is
+moved or dropped too. A placement is also dropped when an administrator confirms that the disk is gone. Paths are
+relative to the data root.
 """
 
 from __future__ import annotations
@@ -142,7 +143,7 @@ class Placements:
         await self.require(paths)
 
     def bound_volumes(self, sources: Iterable[Data]) -> list[VolumeName]:
-        """Return the volumes whose files the sources of mounts name by their path in the data root."""
+        """Return the volumes that these bind sources point into, by a path such as `DATA_ROOT/volumes/NAME/_data`."""
         views = self._store.views
         prefix = f"{self._data_root}/volumes/"
         paths = (source.name for source in sources if source.name.startswith(prefix))

@@ -1,4 +1,4 @@
-"""Gives a removal the terms under which its object is kept."""
+"""Decides whether a removed object is kept for `docker undo`, and for how long."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class RetentionPolicy:
         return limit_bytes(self.config.max_size, (await self.disk_of_volumes()).total)
 
     async def has_room_after_pulls(self, kind: ObjectKind, pulled_bytes: int) -> bool:
-        """Return whether files of this kind are still kept once images have taken more space. Raises DriverError."""
+        """Return whether undo could still keep files of this kind after pulls of `pulled_bytes`. Raises DriverError."""
         disk = await self._files.poll_disk(limits.FOLDERS[kind])
         if disk.file_system != (await self._files.poll_disk(DataFolder.LAYERS)).file_system:
             return True

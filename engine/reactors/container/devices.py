@@ -28,11 +28,12 @@ class ContainerDevices:
         self._cdi_spec_dirs = cdi_spec_dirs
 
     async def nodes(self, state: ContainerState, edits: cdi.Edits, user: tuple[int, int]) -> tuple[DeviceNode, ...]:
-        """Return the device nodes that a container gets. Of several with the same path, the first is created.
+        """Return the device nodes for a container, CDI nodes first. If a path occurs twice, the first entry wins.
 
         Args:
             state: The container.
-            edits: The edits of its device requests. A later CDI node replaces an earlier one, and any other device.
+            edits: The CDI edits for its device requests, such as `--gpus`. Among CDI nodes with the same path, only the
+                last is returned. It takes precedence over a `--device` at that path.
             user: The host's uid and gid of the container's user.
         """
         by_path = {node.path: node for node in edits.device_nodes}

@@ -94,7 +94,10 @@ class ExecReactor:
         self._pending: dict[ExecID, _PendingStart] = {}
 
     def ended(self, exited: Exit) -> None:
-        """Handle the exit of a process. The caller reports it, unless it is reported together with the start."""
+        """Pass the exit of an exec's process to the task that is starting that exec, if there is one.
+
+        That task may record the exit together with the start. Otherwise the caller records it.
+        """
         pending = self._pending.get(ExecID(exited.exec_id))
         if pending is not None:
             pending.exited = exited

@@ -1,7 +1,7 @@
-"""The engine's log messages about exits of containers that were not requested. Pure.
+"""The messages that the engine logs when a container exits without having been asked to. Pure.
 
-In a restart loop, the first exits are logged, and then only when their number is ten times as large, so that one
-failure does not hide others.
+In a restart loop, the first few exits are logged, and after that only those at restart 5, 50, 500 and so on. So one
+failing container cannot drown out other messages.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def exit_message(state: ContainerState, exited: Exit) -> Message | None:
 
 
 def out_of_memory_message(state: ContainerState, count: int) -> Message | None:
-    """Return the message for the `count`th process killed in a container: for the first, and then as for restarts."""
+    """Return the message for a container's `count`th OOM kill; None unless `count` is 1, 5, 50, 500 and so on."""
     if count > 1 and not _is_round(count):
         return None
     limit = f" of {state.host.memory} bytes" if state.host.memory else ""

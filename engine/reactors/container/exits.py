@@ -43,11 +43,13 @@ OTHERS_WAIT_S, OTHERS_POLL_S = 1.0, 0.02
 
 
 class ExitRecorder:
-    """Follows the exits of all processes.
+    """Records the exits that the supervisor reports: of containers, execs and other processes.
 
     Args:
         exec_ended: Called with the exit of an exec or a health probe.
-        other_ended: Called with the exit of a build step or a plugin. Returns whether its owner cleans up after it.
+        other_ended: Called with the exit of a process that belongs to no container, such as a build step or a plugin.
+            It returns True if the builder or the plugin manager cleans up after the process, so that this class need
+            not.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""The ids of a container: the lease of its own range, and the owners of its `idmap` binds (docs/guides/ids.md).
+"""The user and group ids of a container: its own id range, and the mappings of its `idmap` binds.
 
-For a container with neither, these functions read no file and no state.
+For a container with neither, these functions read no file and no state. See docs/guides/ids.md.
 """
 
 from __future__ import annotations
@@ -72,10 +72,11 @@ async def prepare_start(
 async def bind_ids(
     state: ContainerState, point: MountPoint, rootfs: RootFilesystem, identities: Identities, paths: HostPaths
 ) -> id_mappings.BindIds:
-    """Return the owner of an `idmap` bind, and the user who gets that owner's files.
+    """Return the host owner of an `idmap` bind's source, and the user in the container to whom that owner is mapped.
 
-    That is the container's user, if it names one. An image such as `postgres` names none: it starts as root, gives its
-    data to the user who owns that folder in the image, or the `VOLUME` around it, and switches to that user.
+    That user is the container's configured user, if it has one. An image such as `postgres` has none: it starts as
+    root, chowns its data, and then switches to another user. So without a configured user, it is the owner that the
+    mount's destination has in the image, or else the owner of the `VOLUME` that contains the destination.
 
     Raises:
         DriverError: The user is unknown, or the source is missing or is reached through a link.
@@ -120,7 +121,10 @@ async def abort_own_fuse_connections(store: StateStore, runtime: Runtime, state:
 
 
 def is_managed(point: MountPoint) -> bool:
-    """Whether the mount's files are the engine's, which have the owners that the container is to see."""
+    """Whether the engine manages a mount's files: a volume, an image, or a secret or config of a swarm task.
+
+    Such files are stored with the uids and gids that the container should see.
+    """
     return point.type in ("volume", "image") or point.is_task_file
 
 

@@ -222,7 +222,9 @@ class ProcessSpecs:
         return self._traits.id_map if is_remapped(state.host, self._traits) else None
 
     async def view_of_mount(self, state: ContainerState, point: MountPoint, rootfs: RootFilesystem) -> IdMap | None:
-        """Return how a stopped container would see the owners in a mount; None if as all other containers do.
+        """Return the id mapping through which a container sees the owners of a mount's files, also while it is stopped.
+
+        Return None if the mount needs no mapping that is specific to this container.
 
         Raises:
             DriverError: The container's user or the source of the bind cannot be looked up.

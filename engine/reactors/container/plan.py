@@ -74,7 +74,11 @@ class SaveCheckpoint(Effect, frozen=True, kw_only=True):
 
 
 class JoinNetwork(Effect, frozen=True, kw_only=True):
-    """Connect a running container. The request itself stays in the state, because effects must be hashable."""
+    """Connect a running container to a network.
+
+    The endpoint's settings are read from the container's state. They are not a field here, because effects must be
+    hashable.
+    """
 
     run: int
     network_id: str

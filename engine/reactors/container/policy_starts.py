@@ -47,13 +47,16 @@ class PolicyStarts:
         self._dependency_graph = DependencyGraph((), self._upcoming)
 
     def expect(self, states: Iterable[ContainerState]) -> None:
-        """Announce calls of `start_at_boot`, so that dependents do not take these containers for stopped or ready."""
+        """Note the containers for which `start_at_boot` is going to be called.
+
+        Until that call, containers that depend on them wait, instead of treating them as stopped for good or as ready.
+        """
         self._upcoming.clear()
         self._upcoming.update((state.container_id, trio.Event()) for state in states)
 
     @property
     def expected(self) -> list[ContainerState]:
-        """The announced containers that have not been handled yet."""
+        """The containers that were passed to `expect`, and that `start_at_boot` has not handled yet."""
         return [self._store.container(container_id) for container_id in self._upcoming]
 
     def is_expected(self, container_id: ContainerID) -> bool:
@@ -78,7 +81,11 @@ class PolicyStarts:
             await self._request_start(state, c.StartContainer(container_id=container_id, at=now_ns, at_boot=True))
 
     async def wait_for_starts(self, states: Iterable[ContainerState]) -> None:
-        """Wait for the outcomes of those starts that are in progress, or due within a second and not held up."""
+        """Wait until the imminent starts of these containers have succeeded or failed.
+
+        A start is imminent if it is in progress or due within a second. Containers that are waiting for a dependency
+        are skipped.
+        """
         store = self._store
         now_ns = store.clock.now_ns()
 

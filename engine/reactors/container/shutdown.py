@@ -42,8 +42,9 @@ async def stop_containers(store: StateStore, streams: Streams, timeout_s: int, d
     Args:
         store: The log and its projections.
         streams: Tells when the output of a container has reached its log.
-        timeout_s: The timeout for each container, from its turn on. Raised to the longest stop timeout plus five
-            seconds. -1 waits without limit, and so does a container with a stop timeout of -1.
+        timeout_s: How long to wait for each container, counted from when its dependents have stopped. It is raised to
+            at least the longest stop timeout plus five seconds. If it is -1, or if any container has a stop timeout of
+            -1, there is no limit.
         default_s: The timeout for containers without a stop timeout.
         cause: Recorded with each request to stop.
     """

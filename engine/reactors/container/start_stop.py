@@ -139,12 +139,14 @@ def stop_timeout_s(state: ContainerState, default_s: int, options: StopOptions =
 
 
 async def wait_until_settled(store: StateStore, container_id: ContainerID, *, pauses: bool = False) -> ContainerState:
-    """Return the container when no start is in progress, and with `pauses` no pause or unpause either.
+    """Wait until a container is not starting, and return its state. With `pauses`, also wait for pause and unpause.
 
     This does what moby's container lock does. Otherwise a stop during a restart by the policy would be answered with
     "not running" although the container then runs, and a network that is disconnected during a start would keep the
-    container's address. A command that is executed right after the return, without an `await` before it, is decided
-    before any other.
+    container's address.
+
+    If the caller executes a command right after this returns, with no `await` in between, no other command can change
+    the container first.
     """
 
     def is_settled(state: ContainerState) -> bool:

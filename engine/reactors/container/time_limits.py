@@ -23,7 +23,11 @@ NAME = "time limits"
 
 
 class TimeLimits:
-    """Times each run that has a limit. Only the time before this engine's start is taken from the host's clock."""
+    """Stops each container when its run reaches the time limit.
+
+    Time is measured with the monotonic clock. The wall clock is used only for the part of a run that lies before this
+    engine's start.
+    """
 
     def __init__(self, store: StateStore, settings: LiveSettings) -> None:
         self._store = store

@@ -111,7 +111,8 @@ async def read_statements(
 ) -> list[dict[str, object]]:
     """Return an image's `AttestationStatement`s of the given predicate types, or all if none is given.
 
-    Only those in the index of the name count, because any other index that lists the image can state anything about it.
+    Only attestations in the index to which the requested name refers are read. Anybody could publish another index that
+    lists the same image with false statements.
 
     Raises:
         Rejected: A statement is invalid, or they are too large together.

@@ -172,7 +172,11 @@ class PolicyEnforcer:
         return True
 
     async def check_plugin(self, plugin: PluginState) -> None:
-        """Check a plugin by its origin. An alias is checked too, if it is the name of a protected repository."""
+        """Check a plugin against the policy's rule for the repository from which it was pulled.
+
+        The plugin's local name (`--alias`) is checked too if it names a repository that has a rule, or if the plugin
+        was not pulled.
+        """
         if self.policy is None:
             return
         release = plugin.release

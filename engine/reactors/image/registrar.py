@@ -44,7 +44,9 @@ class ImageRegistrar:
         documents: Documents = NO_DOCUMENTS,
         also: Sequence[Command] = (),
     ) -> None:
-        """Add the images of one target in one transaction. Waits for a removal of the same images to end.
+        """Record the images of one index or manifest, with their names, in one transaction.
+
+        If one of the images is being removed, this first waits for that removal to end.
 
         Args:
             images: One image, or several platforms of an index.
@@ -55,7 +57,8 @@ class ImageRegistrar:
             also: Further commands, for the end of the transaction.
 
         Raises:
-            MissingDiskError: The files were written to an empty mount point, where the disk would hide them.
+            MissingDiskError: The disk for blobs or layers is not mounted. The files were written to its empty mount
+                point, and would be hidden once it is mounted.
         """
         await self._placements.require((DataFolder.CONTENT, DataFolder.LAYERS))
         while True:

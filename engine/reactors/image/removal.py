@@ -120,8 +120,9 @@ class ContentCollector:
         """Discard unused content, and return the number of blobs and layers.
 
         Args:
-            occasion: Recorded for users.
-            given_up: The ids of records of removed images whose content goes, even if the log does not say so yet.
+            occasion: What has triggered the collection, such as "a shortage of space". It is recorded in the event.
+            given_up: The ids of undo records of removed images. Their content is discarded too, even if the log still
+                lists them as kept.
         """
         async with self._holds.lock:
             inventory = await self._layers.inventory()

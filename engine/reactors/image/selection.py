@@ -22,14 +22,14 @@ from engine.reactors.image.image_configs import ImageConfigs
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """What is sent under one name.
+    """The content that a push or a save sends for one image name.
 
     Attributes:
-        target: What the digest refers to that the content gets in a registry.
-        images: The image that the name means without a platform comes first.
-        index: None if a single image is sent.
+        target: The index or manifest that is sent. After a push, the name `repository@digest` refers to it.
+        images: The images to send. The first is the one that the name selects if no platform is given.
+        index: The descriptor of the index; None if a single image is sent.
         attachments: The attestations and artifacts of that index.
-        instead_of: An index that would be sent if it were complete.
+        instead_of: The name's index, if a single image is sent only because parts of that index are missing locally.
     """
 
     target: Target
@@ -78,7 +78,9 @@ class Selector:
         return replace(Selection.of_image(default), instead_of=default.index.descriptor)
 
     async def for_save(self, text: str, platforms: Sequence[Platform], hold: Hold) -> Selection:
-        """Select an index with what is here of it, or of these platforms. A single platform is saved without it.
+        """Select what `docker save` writes for a name: its index with all local images, or with those for `platforms`.
+
+        If `platforms` selects exactly one image, that image is saved without the index.
 
         Raises:
             Rejected: NOT_FOUND, or CONFLICT if the index cannot be saved.

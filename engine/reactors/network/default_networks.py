@@ -41,10 +41,11 @@ async def ensure_default_networks(
 
     Args:
         store: The log and its projections.
-        networks: Has the addresses of an existing bridge.
-        config: Has the settings of the default bridge.
+        networks: The driver from which the addresses of an existing bridge are read.
+        config: The configuration with the settings of the default bridge.
         host_id: Determines the host's own IPv6 pool.
-        host: What the host reaches. That may include `docker0` of an earlier engine; then the next pool is used.
+        host: The address ranges of the host's routes, which the bridge avoids. If they include the `docker0` of an
+            earlier engine, the next pool is used.
 
     Returns:
         The ids of the networks by name.

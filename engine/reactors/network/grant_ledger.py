@@ -2,8 +2,9 @@
 
 A grant is something that a plugin holds for the engine: a pool, an address, a network or an endpoint.
 
-The driver calls an error `retriable` only if the request has not reached the plugin. Then nothing was granted or
-released. After any other error but a refusal, as after a crash, the outcome is unknown.
+A failed call to a plugin has one of three meanings. If the error is `retriable`, the request never reached the plugin.
+If the plugin refused, the request had no effect either. After any other error, and after a crash of the engine, it is
+unknown whether the plugin has granted or released anything.
 """
 
 from __future__ import annotations
@@ -74,7 +75,11 @@ class GrantLedger:
 
     @contextlib.asynccontextmanager
     async def taking(self, network_id: str, grant: Grant) -> AsyncIterator[None]:
-        """Surround a call whose grant the engine names. The record comes first, so that no crash can lose it."""
+        """Record a grant, then run the block, which asks the plugin for it.
+
+        Use this if the engine chooses the grant's id, as for a network or an endpoint. Recording it first means that a
+        crash cannot leak it. If the call certainly had no effect, the grant is recorded as released.
+        """
         await self.record(network_id, grant)
         try:
             yield
@@ -85,11 +90,13 @@ class GrantLedger:
 
     @contextlib.asynccontextmanager
     async def asking(self, network_id: str, request: Grant) -> AsyncIterator[Callable[[Grant, str], None]]:
-        """Surround a call whose grant the plugin names.
+        """Record a request, run the block that sends it to the plugin, and then record the answer.
+
+        Use this if the grant is known only from the plugin's answer, as for a pool or an address.
 
         Yields:
-            A function that takes the grant and the id of a pool. If the block then raises Rejected, the grant is
-                recorded as withdrawn.
+            A function that the block calls with the received grant and the id of its pool. If the block raises Rejected
+            after that, the grant is recorded as withdrawn.
         """
         async with self._ipam_lock(request), _delay_cancellation():
             await self._settle(network_id)
@@ -111,7 +118,11 @@ class GrantLedger:
             await self._write(*records, ReportRequestEnded(network_id=network_id, grant=request))
 
     async def settle(self, network_id: str) -> None:
-        """Give an outcome to a request whose answer was lost, if there is one."""
+        """Close a network's open request to a plugin whose answer was lost, as in a crash, if there is one.
+
+        If the request was for a specific address, that address is released unless it is in use. Otherwise a possible
+        leak is logged.
+        """
         if (request := self.of(network_id).asked) is not None:
             async with self._ipam_lock(request):
                 await self._settle(network_id)

@@ -1,8 +1,8 @@
-"""The grants of a node's own networks: which are due for release, and which an IPAM plugin must hear again.
+"""Releases the plugin grants (see grant_ledger.py) that a node's own networks no longer need.
 
-A grant is due when the log no longer has its endpoint or its network. So no exit, removal or recovery needs to reach a
-plugin: it changes the log, and the release follows when the plugin listens. An IPAM plugin that keeps no state
-hears its grants again after a start of the engine.
+A grant is due for release when its endpoint or its network is no longer in the log. So an exit, a removal or a recovery
+never has to reach a plugin: it only changes the log, and the release follows once the plugin answers. After a start of
+the engine, existing grants are requested again from IPAM plugins that keep no state.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Grants(GrantLedger):
         return self._locks.hold((network_id, endpoint_id))
 
     async def release_due(self, network_id: str) -> None:
-        """Release what is due of a network: of its endpoints first."""
+        """Release a network's grants that are no longer needed: first those of its endpoints, then its own."""
         await self.settle(network_id)
         for owner in sorted(self._ended(network_id), key=lambda endpoint_id: not endpoint_id):
             async with self.lock(network_id, owner):

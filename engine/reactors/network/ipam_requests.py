@@ -28,14 +28,15 @@ Described = tuple[NetworkSettings, Mapping[str, str]]
 
 
 class IpamPlugins:
-    """Replays the grants from before this engine's start, or this leader's term, to IPAM plugins.
+    """Requests existing pools and addresses again from IPAM plugins, after a start of the engine or a new leader.
 
-    A plugin without state would otherwise give an address twice. On a node, only plugins that ask for it get a replay.
+    Without this replay, a plugin that keeps no state would hand out an address twice. For a node's own networks, only
+    plugins that ask for a replay get one.
 
     Args:
-        ledger: Has the grants.
-        earlier: The ids of the networks with such grants.
-        describe: Returns None for a network that is removed or has no IPAM plugin.
+        ledger: The ledger with the grants.
+        earlier: The ids of the networks that have grants from before this start or this leader's term.
+        describe: Returns a network's settings and MAC addresses; None if it is removed or has no IPAM plugin.
         is_global: Whether this is the cluster's ledger.
     """
 

@@ -170,7 +170,10 @@ def gateways_of(planned: Iterable[Join]) -> frozenset[str]:
 
 
 def needs_gateway(planned: Sequence[Join]) -> bool:
-    """Whether a plugin leaves it to the engine to give the container a way out. Source: moby needDefaultGW."""
+    """Whether a container needs the gateway network: a plugin's endpoint asks for it, and none has a default route.
+
+    Source: moby needDefaultGW.
+    """
     is_requested = any(
         join.endpoint.link and join.endpoint.link.gateway_service and not join.network.internal for join in planned
     )

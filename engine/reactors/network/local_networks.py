@@ -53,7 +53,11 @@ class LocalNetworks:
             )
 
     async def ensure(self, network: SwarmNetworkState) -> None:
-        """Create the local copy of a network. Does nothing while that of a removed namesake still has containers."""
+        """Create this node's copy of a swarm network, unless a copy with that name exists.
+
+        The existing copy may belong to a removed network of the same name that still has containers. Then the new one
+        is not created yet.
+        """
         settings = network.settings
         namesake = self._networks.named(network.name)
         if namesake is not None and namesake.settings.of_swarm:

@@ -1,8 +1,8 @@
-"""Networks and endpoints whose driver or addresses come from plugins: the order of calls and events.
+"""Calls network and IPAM plugins for networks and endpoints, and records their answers, in the right order.
 
-The plugins' answers enter the log before the kernel is changed. From there on, the network drivers treat them like any
-other. An attempt that a crash has interrupted is undone and made anew, because the protocol does not say that calls may
-be repeated.
+The plugins' answers enter the log before the kernel is changed. From then on, the network drivers treat these networks
+and endpoints like built-in ones. An attempt that a crash has interrupted is undone and started again, because the
+plugin protocol does not promise that calls are idempotent.
 """
 
 from __future__ import annotations
@@ -138,7 +138,10 @@ class PluginNetworks:
     # -- endpoints -----------------------------------------------------------------------------------------------------
 
     async def attach(self, state: ContainerState, endpoint: Endpoint, netns_fd: int, correlation: str) -> None:
-        """Complete an allocated endpoint in the log. `Sandboxes.leave` must follow some time, also after an error."""
+        """Get an allocated endpoint's addresses and interface from its plugins, and record them in the log.
+
+        The caller must eventually call `Sandboxes.leave`, even if this raises.
+        """
         network = self._network(endpoint.network_id)
         sandboxes = self._sandboxes
         network_id = network.network_id

@@ -30,4 +30,4 @@ async def subnet_conflicts(driver: NetworkReader, networks: Iterable[NetworkStat
 async def subnet_warnings(driver: NetworkReader, networks: Iterable[NetworkState | None]) -> list[str]:
     """Return a warning for each of a container's user-defined networks that is cut off."""
     user_defined = (state for state in networks if state and state.settings.name not in ("bridge", "host", "none"))
-    return [f"{each.cause}. {each.remedy}" for each in await subnet_conflicts(driver, user_defined)]
+    return [f"{conflict.cause}. {conflict.remedy}" for conflict in await subnet_conflicts(driver, user_defined)]

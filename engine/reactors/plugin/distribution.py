@@ -37,7 +37,11 @@ class Remote:
         self._credentials = credentials
 
     async def describe(self, platform: Platform, enforcer: PolicyEnforcer, cause: Cause) -> tuple[Release, Digest]:
-        """Return the release without a tree, and the digest of its manifest, if the image policy allows it."""
+        """Fetch a plugin's manifest and configuration, but not its layers, and check them against the image policy.
+
+        Returns:
+            The release, which has no root file system (`tree`) yet, and the digest of its manifest or index.
+        """
         await enforcer.check_pull(self._reference, cause)
         remote = await self._registry.manifest(self._reference, self._credentials)
         digests = [remote.descriptor.digest]
@@ -61,7 +65,7 @@ class Remote:
         return release, remote.descriptor.digest
 
     async def download(self, release: Release, emit: Emit) -> None:
-        """Make the release's tree."""
+        """Download the release's layers, and unpack them into its root file system (`release.tree`)."""
 
         async def reported(layer: Descriptor) -> AsyncIterator[bytes]:
             await emit(progress.update(short(layer.digest), "Downloading"))

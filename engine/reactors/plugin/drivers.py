@@ -11,7 +11,7 @@ from engine.drivers.interfaces.runtime import Runtime
 
 
 class PluginDrivers(msgspec.Struct, frozen=True, kw_only=True):
-    """Where plugins come from, and what runs and reaches them."""
+    """The drivers that download, store, run and call managed plugins."""
 
     registry: Registry
     files: PluginFiles

@@ -57,7 +57,9 @@ class NriManager:
         self._socket_path = ""
 
     async def configure(self, config: NriConfig) -> None:
-        """Restart the installed plugins. Those that have connected stay if their socket does.
+        """Apply a configuration, and restart the NRI plugins that the engine launches itself.
+
+        External plugins that have connected to the socket stay connected, unless its path changes or NRI is turned off.
 
         Raises:
             ConfigError: The socket cannot be opened, or a plugin does not start.

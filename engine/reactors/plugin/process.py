@@ -1,7 +1,8 @@
-"""The process of a managed plugin: a container that no list shows. Source: moby daemon/pkg/plugin/v2.
+"""The process of a managed plugin, which runs like a container but is not listed. Source: moby daemon/pkg/plugin/v2.
 
-Each start has a new id that begins like the plugin's. A new engine recognises the process by that, and a late report of
-an exit cannot be taken for that of the next process.
+Each start gets a new process id for the runtime, with a prefix from the plugin's id. After a restart, the engine
+recognises the process by that prefix. Since the ids differ, a late report of one process's exit cannot be mistaken for
+the exit of the next.
 """
 
 from __future__ import annotations

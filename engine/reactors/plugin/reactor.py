@@ -124,7 +124,7 @@ class PluginReactor:
                 nursery.start_soon(log_failure, process.stop, f"cannot stop plugin {process.plugin.name}")
 
     async def stop_if_unneeded(self) -> None:
-        """At the engine's end: plugins outlive it only for the sake of containers."""
+        """Stop all plugins when the engine shuts down, unless a container is running or about to, and may need them."""
         if not any(
             state.alive or state.starting or state.status is Status.RESTARTING for state in self._store.views.containers
         ):
@@ -176,7 +176,10 @@ class PluginReactor:
     async def pull_for_task(
         self, request: PluginPull, service_id: str, task_id: str, variables: Mapping[str, str], cause: Cause
     ) -> None:
-        """Like `pull`, with any variables. The old release runs until the new one is here."""
+        """Install or upgrade a plugin for a swarm task, and set its environment `variables`, even undeclared ones.
+
+        In an upgrade, the old release keeps running until the new one is downloaded.
+        """
         async with self._downloaded(request, ignore_progress, cause) as pulled:
             config = values.with_settable(pulled.config, variables)
             release = replace(pulled, config=config, service_id=service_id, task_id=task_id)

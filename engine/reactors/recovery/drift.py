@@ -148,10 +148,11 @@ class Drift:
         """Find and repair the differences.
 
         Args:
-            confirmed: The subjects of differences that need consent, as a person has named them.
+            confirmed: The subjects, such as the name of a lost volume, for which a person has approved a repair that
+                needs consent.
 
         Raises:
-            Rejected: One of them is no such subject. Nothing was repaired.
+            Rejected: A name in `confirmed` matches no difference that needs consent. Nothing was repaired.
         """
         async with self._repair_lock:
             findings, ledger = await self._find_persistent()
@@ -163,9 +164,10 @@ class Drift:
             return tuple([await self._repair_one(finding, ledger, confirmed) for finding in findings])
 
     async def before_recovery(self) -> tuple[Difference, ...]:
-        """Return the differences that a start repairs anyway, because it creates these objects without a check.
+        """Return the differences that recovery is about to repair as a side effect, so that they can be recorded.
 
-        After a reboot none of them exist, which is not drift. Only the inspectors of drivers know such objects.
+        Recovery creates some kernel objects again without checking whether they exist. Only the inspectors of drivers
+        know these objects. After a reboot all of them are missing, which is not drift, so nothing is returned then.
         """
         ledger = self._ledger(recovering=True)
         findings = await self._inspect_once(ledger, self._kernel_inspectors)
@@ -177,9 +179,10 @@ class Drift:
         )
 
     async def recovered(self, before: Sequence[Difference]) -> tuple[Outcome, ...]:
-        """Finish recovery: record the repair of the differences found `before` that are gone, and repair the others.
+        """Finish recovery by repairing the remaining differences, and return all outcomes.
 
-        No changes are in progress, so one inspection is sufficient.
+        `before` is the result of `before_recovery`. Those of its differences that are gone now are recorded as
+        repaired. No changes are in progress, so one inspection is sufficient.
         """
         async with self._repair_lock:
             ledger = self._ledger(recovering=True)

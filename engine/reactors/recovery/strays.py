@@ -1,4 +1,4 @@
-"""Ends containers without the log, which is about to forget them (`ishmaeld restore`)."""
+"""Kills containers without recording it, for `ishmaeld restore`, whose restored log would not know them."""
 
 from __future__ import annotations
 

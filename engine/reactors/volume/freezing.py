@@ -41,7 +41,10 @@ class DuringPause(NamedTuple):
 
 
 class Freezer:
-    """Freezes the sources of one group of snapshots at a time, so that none relies on the pauses of another."""
+    """Pauses the containers that write to the data of snapshots.
+
+    It serves one group of snapshots at a time. Otherwise one group could rely on a pause that another is about to end.
+    """
 
     def __init__(self, store: StateStore, *, can_pause: bool) -> None:
         self._store = store
@@ -88,13 +91,14 @@ class Freezer:
     async def holding(
         self, restores: Sequence[CreateSnapshot], above: Sequence[ContainerState], cause: Cause
     ) -> AsyncIterator[None]:
-        """Let no container start on the folders of these restores, and pause the containers `above`.
+        """Keep containers from starting on the data of these restores, and pause the containers in `above`.
 
-        The caller requests the swaps, or fails. Either way, the reactor releases the folders and the containers.
+        `above` has the containers that mount a parent of a restored folder. In the block, the caller either requests
+        the swaps or fails. In both cases the snapshot reactor later frees the data and unpauses the containers.
         """
         async with self._lock if restores else nullcontext():
-            await wait_for_snapshots(self._store, [each.data for each in restores], with_stuck=False)
-            writers = await self._settled(lambda: [self._store.newest(each.container_id) for each in above])
+            await wait_for_snapshots(self._store, [restore.data for restore in restores], with_stuck=False)
+            writers = await self._settled(lambda: [self._store.newest(container.container_id) for container in above])
             await self._hold(restores, writers, cause)
             await self._wait_for_pauses(restores)
             yield
@@ -130,7 +134,9 @@ class Freezer:
             writers = {writer.container_id: writer for writer in find_writers()}
             if busy := next(filter(_is_busy, writers.values()), None):
                 await store.pump.outcome(CONTAINER, busy.container_id, lambda now: not _is_busy(now))
-            elif other := next((each for each in store.views.snapshots if writers.keys() & each.paused), None):
+            elif other := next(
+                (snapshot for snapshot in store.views.snapshots if writers.keys() & snapshot.paused), None
+            ):
                 await store.pump.outcome(SNAPSHOT, other.reference, lambda now: not now.paused)
             else:
                 return [writer for writer in writers.values() if writer.alive]
@@ -153,19 +159,25 @@ def _is_busy(state: ContainerState) -> bool:
 async def wait_until_released(store: StateStore, container_id: ContainerID) -> None:
     """Wait until a container is not paused by a snapshot, nor being paused or unpaused.
 
-    A snapshot ends its pause without regard to others. Whoever needs one decides right after this, without awaiting.
+    A snapshot unpauses its containers when it is done, even if somebody else wants them paused. So a caller that needs
+    a pause of its own must call this first, and then decide on it with no `await` in between.
     """
     while True:
         if store.newest(container_id).status in _CHANGING:
             await store.pump.outcome(CONTAINER, container_id, lambda now: now.status not in _CHANGING)
-        elif snapshot := next((each for each in store.views.snapshots if container_id in each.paused), None):
+        elif snapshot := next(
+            (candidate for candidate in store.views.snapshots if container_id in candidate.paused), None
+        ):
             await store.pump.outcome(SNAPSHOT, snapshot.reference, lambda now: not now.paused)
         else:
             return
 
 
 async def wait_if_paused_by_snapshot(store: StateStore, container_id: ContainerID) -> None:
-    """Delay a request that a paused container would refuse. The client has not asked for a snapshot's pause."""
+    """Wait until a snapshot's pause of a container is over, before a request that a paused container would refuse.
+
+    The client did not ask for that pause, so it should not get an error because of it.
+    """
     if store.newest(container_id).status in (Status.PAUSED, *_CHANGING):
         await wait_until_released(store, container_id)
 

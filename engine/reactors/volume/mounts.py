@@ -130,7 +130,9 @@ class VolumeMounts:
             DriverError: A restore has failed, or the disk or the directory of a volume is missing.
         """
         sources = sources_of(state, self._store.views)
-        sources += [Folder(await self._files.real_path(each.name)) for each in sources if isinstance(each, Folder)]
+        sources += [
+            Folder(await self._files.real_path(source.name)) for source in sources if isinstance(source, Folder)
+        ]
         await wait_for_snapshots(self._store, sources)
         await wait_for_restored_volumes(self._store, state)
         if names := transactions.volume_names(state.mounts):

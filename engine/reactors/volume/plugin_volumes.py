@@ -1,7 +1,8 @@
 """Volumes whose driver is a plugin.
 
-A plugin's volumes may be made by other hosts. They are listed with the engine's own, and enter the log at their first
-use. A new volume is created in the plugin before its event, so a crash in between leaves one of those.
+A plugin may have volumes that the log does not know, for example because another host created them. They are listed
+with the engine's own volumes, and are recorded at their first use. A new volume is created in the plugin before it is
+recorded, so a crash in between just leaves such an unrecorded volume.
 """
 
 from __future__ import annotations

@@ -70,7 +70,10 @@ class SnapshotReactor:
         stop_writers: StopWriters | None = None,
         during_pause: DuringPause | None = None,
     ) -> Sequence[int]:
-        """Copy each source for its request, and return the sizes. Either all sources are snapshots, or none."""
+        """Copy the files of each source into the snapshot requested at the same index, and return the sizes in bytes.
+
+        `sources` must be either all snapshots, or all volumes and folders.
+        """
         copies = []
         for request, source in zip(requests, sources, strict=True):
             spec = request.spec
@@ -94,9 +97,9 @@ class SnapshotReactor:
             return await self._files.copy(copies, progress, freeze, stop_writers)
 
     async def save_present(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
-        """Copy the present files of held data for its restores in place, and return the sizes."""
-        copies = [self._copy_of(each.spec, each.data) for each in restores]
-        async with self._on_disks([each.data for each in restores]):
+        """Save the present files of the data that restores in place will overwrite, and return the sizes in bytes."""
+        copies = [self._copy_of(restore.spec, restore.data) for restore in restores]
+        async with self._on_disks([restore.data for restore in restores]):
             return await self._files.copy(copies, progress, nullcontext) if copies else ()
 
     async def is_in_place(self, data: Data) -> bool:
@@ -106,7 +109,7 @@ class SnapshotReactor:
 
     async def require_disks(self, data: Iterable[Data]) -> None:
         """Raise MissingDiskError if the disk of the snapshots, or that of one of the volumes, is missing."""
-        paths = (path for each in data if isinstance(each, Volume) for path in paths_of_volume(each.name))
+        paths = (path for item in data if isinstance(item, Volume) for path in paths_of_volume(item.name))
         await self._mounts.placements.require([DataFolder.SNAPSHOTS, *paths])
 
     @asynccontextmanager
@@ -131,7 +134,11 @@ class SnapshotReactor:
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
     ) -> Sequence[str]:
-        """Complete requested snapshots with their directories of a tar archive. Return the files that lost rights."""
+        """Fill the requested snapshots from their directories in a tar archive, and record them as created.
+
+        Returns:
+            The paths of the files that were unpacked without their setuid bit, setgid bit or capabilities.
+        """
         ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
         folders = [name for name, request in requests.items() if request and isinstance(request.data, Folder)]
         async with self._on_disks([]):
@@ -145,7 +152,7 @@ class SnapshotReactor:
         return demoted
 
     async def rehearse_restore(self, snapshot: SnapshotState) -> None:
-        """Raise DriverError if a restore in place would stop halfway. A swap cannot."""
+        """Raise DriverError if a restore in place would fail halfway. A restore by swap needs no such check."""
         if await self.is_in_place(snapshot.data):
             await self._files.rehearse_restore(
                 snapshot.spec.snapshot_id, _tree_of(snapshot.data), snapshot.spec.left_out
@@ -191,7 +198,9 @@ class SnapshotReactor:
             case SnapshotStatus.SWAPPING:
                 await self._store.report_with_retry(NAME, cause.correlation, await self._swap(state))
             case SnapshotStatus.REMOVING:
-                while reader := next((each for each in self._store.views.snapshots if _reads(each, state)), None):
+                while reader := next(
+                    (snapshot for snapshot in self._store.views.snapshots if _reads(snapshot, state)), None
+                ):
                     await self._store.pump.outcome(SNAPSHOT, reader.reference, lambda now: not _reads(now, state))
                 await self._files.discard(snapshot_id)
                 await execute(ReportSnapshotRemoved(reference=reference))

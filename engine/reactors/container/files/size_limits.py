@@ -32,7 +32,11 @@ FULL_CHECK_S = 60.0
 
 
 class SizeLimits:
-    """Measures a container only when the disk has lost as much free space as the container had left."""
+    """Kills containers that have outgrown their size limit.
+
+    Measuring is slow. So a container is measured again only when the disk's free space has shrunk by as much as the
+    container was still allowed to write.
+    """
 
     def __init__(
         self,

@@ -53,10 +53,11 @@ class ContainerStorage:
 
     @asynccontextmanager
     async def uploading(self, container_id: ContainerID) -> AsyncIterator[None]:
-        """Wait for a start in progress, and keep the next one waiting during the block.
+        """Keep a container from starting during an upload (`docker cp`). First wait for a start that is in progress.
 
-        An upload keeps its overlay mounted, even if the container ends. A second overlay on the same layer would not
-        see its files reliably, and would empty the work directory in which it copies files up.
+        An upload keeps the container's overlay file system mounted, even if the container exits. A start would mount a
+        second overlay on the same layer. That one would not reliably see the uploaded files, and would empty the work
+        directory that the first is using.
         """
         while (state := self._store.container(container_id)).starting:
             await self._store.until_container_changes(state)
@@ -148,7 +149,10 @@ class ContainerStorage:
                 await self.unpack_image(point.layers)
 
     def may_copy_up(self, command: CreateContainer, point: MountPoint, facts: RuleFacts) -> bool:
-        """Return whether a volume may have to be filled from the image. Most need not, which saves a second commit."""
+        """Return whether a volume may have to be filled with the image's files (copy-up).
+
+        For most volumes the answer is no. The container can then be created in one commit instead of two.
+        """
         if not point.copy_up:
             return False
         name = VolumeName(point.name)

@@ -173,9 +173,10 @@ class DnsNames:
         return aliases
 
     async def serve_running(self, state: ContainerState, earlier: Sequence[Endpoint] = ()) -> None:
-        """Serve a running container according to its current networks.
+        """Update the DNS service of a running container after its networks have changed.
 
-        `earlier` are its endpoints before a change. If it was served then, its programs may still ask.
+        `earlier` has its endpoints before the change. If it used the engine's resolver with those, it is still served,
+        because its programs may keep sending queries to that address.
         """
         if not state.pid or not self.is_served(state, (*state.endpoints, *earlier)):
             return

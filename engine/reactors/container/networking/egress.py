@@ -63,7 +63,7 @@ class Egress:
         await self._filter.revise(state.container_id, policy)
 
     async def leave(self, state: ContainerState, joins: Sequence[Join]) -> None:
-        """Forget endpoints that a running container has left."""
+        """Remove the endpoints that a running container was disconnected from (`joins`) from its egress filter."""
         if state.container_id in self._restricted:
             await self._filter.leave(state.container_id, joins)
 

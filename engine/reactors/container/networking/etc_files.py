@@ -128,7 +128,11 @@ class EtcFiles:
             return self._host_profile.read_file("/etc/hosts")
         # Other containers cannot reach an address on a swarm's gateway network. Source: moby `getEtcHostsAddrs`.
         gateway_network = self._networks.named(GATEWAY_NETWORK)
-        reachable = [each for each in endpoints if not gateway_network or each.network_id != gateway_network.network_id]
+        reachable = [
+            endpoint
+            for endpoint in endpoints
+            if not gateway_network or endpoint.network_id != gateway_network.network_id
+        ]
         addresses = [address for endpoint in reachable or endpoints for address in endpoint.addresses]
         gateways = [endpoint.ipv4_gateway for endpoint in endpoints if endpoint.ipv4_gateway]
         bridge = self._networks.named("bridge")

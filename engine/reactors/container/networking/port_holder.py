@@ -31,7 +31,10 @@ class PortHolder:
 
     @asynccontextmanager
     async def around_signal(self, state: ContainerState) -> AsyncIterator[None]:
-        """Hold the ports before the block sends a signal, and record it afterwards, so that the disk delays none."""
+        """Hold a container's published ports, then run the block, which sends it a stop or kill signal.
+
+        The hold is recorded in the log only after the block, so that a slow disk does not delay the signal.
+        """
         reports = await self._place(state, hold_before_signal(state, self._settings.config, self._store.clock.now_ns()))
         yield
         if reports:

@@ -41,7 +41,9 @@ class PortMover:
         self._ephemeral = ephemeral
 
     async def follow(self, state: ContainerState, planned: Sequence[Join], correlation: str) -> tuple[Command, ...]:
-        """Move the ports to the planned join that has the default route. The caller holds the container's network lock.
+        """Move a container's published ports to the endpoint in `planned` that has the default route.
+
+        The caller must hold the container's network lock.
 
         Returns:
             Reports, which the caller commits together with its own outcome.
@@ -82,7 +84,10 @@ class PortMover:
         return (replace(unpublished, port_endpoint=gateway.endpoint.endpoint_id, ports=ports),)
 
     async def abandon(self, state: ContainerState, leaving: Sequence[Join]) -> None:
-        """Close the ports at the other endpoints, if the one that carries them leaves. It may get no successor."""
+        """Close the published ports on the remaining endpoints, if the endpoint that carries them is among `leaving`.
+
+        This cannot wait for the next move of the ports, because there may be no other endpoint to move them to.
+        """
         if any(join.ports for join in leaving):
             for join in joins_of(state, self._store.views.networks):
                 if join.other_ports:

@@ -103,7 +103,10 @@ class ContainerNetwork:
         return network is not None and network.settings.has_plugins
 
     async def port_user(self, error: DriverError | Rejected) -> PortUser | None:
-        """Return who has the port that made a start fail, if one did. Docker's message does not say that."""
+        """Return who is using the host port if `error` is a port conflict; otherwise None.
+
+        Docker's message for that error does not say who it is.
+        """
         if not isinstance(error, PortInUseError):
             return None
         port = error.port

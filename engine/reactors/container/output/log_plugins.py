@@ -55,7 +55,7 @@ class LogPlugins:
         self._tasks: KeyedTasks
 
     def begin(self, nursery: trio.Nursery) -> None:
-        """Take over the runs that an earlier engine has announced."""
+        """Resume watching the running containers that log to a plugin, so that the plugin is told when they exit."""
         self._tasks = KeyedTasks(nursery)
         for state in self._store.views.containers:
             if (state.alive or state.starting) and self.has_plugin(state):

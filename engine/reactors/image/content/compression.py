@@ -50,7 +50,11 @@ class Compression:
         return compressed
 
     async def encoded(self, layer: VerifiedLayer, codec: Codec, hold: Hold) -> VerifiedLayer:
-        """Return a held layer with a codec, and hold it. Nothing is recorded."""
+        """Return a layer compressed with `codec`. A new blob is added to `hold`, but is not recorded in the log.
+
+        The caller must already hold `layer`. A layer that is compressed in another way is converted only if
+        `codec.is_forced`.
+        """
         if codec_of(layer.blob) == codec.name or not (codec.is_forced or layer.blob.media_type in UNCOMPRESSED):
             return layer
         async with self._limiter:

@@ -19,7 +19,7 @@ logger = logging.getLogger("ishmael.images")
 
 
 class Discarder:
-    """Discards blobs and layers. The caller has the lock of the holds, and has checked that they are unused."""
+    """Discards blobs and layers. The caller must hold `Holds.lock`, and must have checked that they are unused."""
 
     def __init__(self, store: StateStore, blobs: BlobStore, layers: LayerStore) -> None:
         self._store = store

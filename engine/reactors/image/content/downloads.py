@@ -143,10 +143,13 @@ class Downloads:
         *,
         is_layer: bool = True,
     ) -> None:
-        """Return when a blob is stored. `watch` waits for a download, and raises its error.
+        """Download a blob, or join a download of it that is in progress, and return when the blob is stored.
+
+        `watch` is called to wait for the download, and must raise its error. If a joined download fails that had
+        another reference, descriptor or credentials, this tries again.
 
         Raises:
-            DriverError: The download with these arguments has failed. That of another pull says nothing about them.
+            DriverError: The download with the caller's own arguments has failed.
         """
         while True:
             async with self.fetching(reference, descriptor, credentials, is_layer=is_layer) as download:

@@ -1,7 +1,8 @@
-"""Checks the layers of an image in the log before they become part of another image, or leave the engine.
+"""Verifies the recorded layers of an image before they are reused in another image, pushed or saved.
 
-Up to 0.4.0, a blob was recorded unread if its layer was unpacked already. So the log may pair a DiffID with the bytes
-of a hostile image, also in the images that were built beside that one.
+Up to version 0.4.0, a pull recorded a layer's blob without verifying it if that layer was already unpacked. So the log
+may pair a DiffID with a blob from a malicious image, and images that were built on that layer may have inherited the
+pair.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def record_of(layer: StoredLayer) -> ImageLayer:
 
 
 def has_same_blobs(recorded: Sequence[ImageLayer], layers: Sequence[StoredLayer]) -> bool:
-    """Return whether no blob of an image was replaced, so that its manifest is true."""
+    """Return whether the verified `layers` have the `recorded` blobs, so that the image's manifest still matches."""
     return [layer.blob.digest for layer in recorded] == [layer.content.blob.digest for layer in layers]
 
 

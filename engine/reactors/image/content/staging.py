@@ -1,7 +1,8 @@
-"""Keeps new blobs and layers that belong to no image yet, and discards them if no image uses them.
+"""Protects new blobs and layers until they belong to an image, and discards those that end up in none.
 
-Loads, imports, commits, builds and pushes bring content that could not be leased before. Each blob and layer is held
-before it is looked for or made, so the hold knows everything that a failure or a cancellation can leave.
+A pull knows its digests in advance and leases them. Loads, imports, commits, builds and pushes do not, so they use a
+hold. Each blob and layer is added to the hold before it is looked up or created. So the hold lists everything that a
+failure or a cancellation can leave behind.
 """
 
 from __future__ import annotations
