@@ -375,7 +375,9 @@ class Engine:
     async def watch_conditions(
         self, validities: Callable[[], Mapping[str, tuple[int, int]]], socket_files: Collection[str] = ()
     ) -> None:
-        """Probe the host and record its conditions, until cancelled. A read-only engine has only its damage.
+        """Probe the host and record its conditions, until cancelled.
+
+        An engine that is read-only because of damage returns at once: that damage is its only condition.
 
         Args:
             validities: See `checks.certificates`.
@@ -452,7 +454,7 @@ class Engine:
         await self.store.pump.until(catalog.DAEMON, self.store.engine_id, lambda state: state.is_replacing_supervisor)
 
     async def replace_supervisor(self) -> None:
-        """Stop all containers and end the supervisor. The next engine starts a new one, and the containers again.
+        """Stop all containers, and end the supervisor. The next engine starts a new one, and resumes the containers.
 
         If a container cannot be stopped, the supervisor stays, because only it can report that container's exit.
         """
@@ -480,12 +482,13 @@ class Engine:
         await self._drivers.end_processes()
 
     async def yield_networks(self, names: Collection[str]) -> None:
-        """Before Docker takes over again: stop all containers, remove these networks, and end an unfinished import.
+        """Prepare a return to Docker: stop all containers, remove the named networks, and end an unfinished import.
 
-        The next start creates the default network anew, so it never opens the bridge that the log has now.
+        If the default network is removed, the next start creates a new one. So the engine never again touches the
+        bridge that is in the log now, which Docker takes back.
         """
         await self.stop_containers(shutdown.TEARDOWN)
-        for network in [each for each in self.store.views.networks if each.settings.name in names]:
+        for network in [candidate for candidate in self.store.views.networks if candidate.settings.name in names]:
             command = RetireNetwork if network.predefined else RemoveNetwork
             removal = command(network_id=network.network_id, at=self._clock.now_ns())
             if (await self.store.log.execute(removal, cause=shutdown.TEARDOWN)).recorded:

@@ -97,12 +97,16 @@ def unix_listener(path: str) -> Iterator[socket.socket]:
 def restricted_listeners(
     config: DaemonConfig, kept: Sequence[socket.socket], unrestricted: Sequence[socket.socket]
 ) -> Iterator[Sequence[socket.socket]]:
-    """Listen on each of `config.sockets` during the block. Their files stay, and so do the supervisor's duplicates.
+    """Listen on the restricted API sockets (`config.sockets`) during the block.
+
+    Afterwards the socket files are not deleted, and the supervisor keeps its duplicates of the descriptors open for the
+    next engine.
 
     Args:
         config: The configuration, for the sockets' paths, groups and modes.
-        kept: The sockets of the previous engine. They are used again if possible, and closed in any case.
-        unrestricted: The API's own sockets.
+        kept: The previous engine's sockets, as the supervisor has kept them. They are reused if possible, and are all
+            closed by the end of the block.
+        unrestricted: The sockets of the full API. A restricted socket may not have the same path.
 
     Raises:
         ConfigError: A socket cannot be opened.
@@ -142,7 +146,10 @@ def _is_socket(path: str) -> bool:
 
 
 def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> None:
-    """Raise ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
+    """Raise ConfigError if a TCP socket exposes the API to other hosts, unless TLS is explicitly turned on or off.
+
+    A warning is logged for each accepted TCP socket that does not verify its clients.
+    """
     for sock in sockets:
         if sock.family == socket.AF_UNIX or config.tlsverify:
             continue

@@ -329,7 +329,11 @@ class Reactors:
         nursery.start_soon(self.drift.watch, name="drift")
 
     def cancel_workflows(self) -> None:
-        """Leave their work to the next engine. They would take a dependency that a shutdown stops for a failed one."""
+        """Cancel the undo and upgrade workflows, and the deletion of kept files. The next engine takes up their work.
+
+        Call it before a shutdown stops containers. Otherwise a workflow would mistake a stopped dependency for a failed
+        one.
+        """
         self._kept_files.cancel_scope.cancel()
         self._undo_workflow.cancel_scope.cancel()
         self._upgrade_workflow.cancel_scope.cancel()

@@ -158,7 +158,7 @@ def check_exec_root(path: str, configured: Sequence[str] = ()) -> None:
 
 
 def check_not_replaced(data_root: str, exec_root: str, boot_id: str) -> None:
-    """Raise ConfigError if containers run on another folder than the one that is at the data root's path now.
+    """Raise ConfigError if the data root was replaced by another folder, such as a copy, while containers were running.
 
     Containers outlive the engine, and keep their mounts. If the engine adopted them from a copy of the data root, they
     would go on writing to the original, and lose all that at their next start. The exec root therefore records which
@@ -200,10 +200,10 @@ def check_same_ids(data_root: str, id_map: IdMap) -> None:
     """
     record = Path(data_root, "id-map")
     present = {
-        f"{kind} {each.inside} was {each.outside}"
+        f"{kind} {id_range.inside} was {id_range.outside}"
         for kind, ranges in (("uid", id_map.uids), ("gid", id_map.gids))
-        for each in ranges
-        if (kind, each.inside) != ("uid", 0)  # That is the user, who owns the data root.
+        for id_range in ranges
+        if (kind, id_range.inside) != ("uid", 0)  # That is the user, who owns the data root.
     }
     lines = record.read_text(errors="replace").split("\n") if exists(record) else []
     recorded = set(lines[:-1])  # A crash may have left the last line incomplete.

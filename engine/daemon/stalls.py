@@ -15,13 +15,14 @@ _SAMPLE_S = 0.05
 
 
 class StallReporter(trio.abc.Instrument):
-    """A trio instrument that logs long steps.
+    """A trio instrument that logs a warning when one step of a task blocks the event loop for too long.
 
-    Much CPU time in one step is a fault of the engine. A step that takes long without it has waited in a system call,
-    or the whole process did not run. The two have different messages, because a busy host can cause the second.
+    A step that uses much CPU time is a bug in the engine. A step that takes long but uses little CPU time has waited in
+    a system call, or the whole process was not scheduled. The two cases have different messages, because a busy host
+    can cause the second.
 
-    Reading the CPU time is a system call, so it is read at most once in 50 ms. A step's CPU time may include that much
-    of the steps before it.
+    Reading the CPU time is a system call, so it is read at most once in 50 ms. The CPU time reported for a step may
+    therefore include up to 50 ms of earlier steps.
     """
 
     def __init__(self, step_s_max: float = STEP_S_MAX) -> None:
@@ -30,7 +31,7 @@ class StallReporter(trio.abc.Instrument):
         self._cpu_s = time.thread_time()
 
     def start(self) -> None:
-        """Watch the running loop from now on. The work before, such as the engine's start, counts for no step."""
+        """Begin to watch the running event loop. Earlier work, such as the engine's start, is not counted."""
         self._began_at = self._sampled_at = time.monotonic()
         self._cpu_s = time.thread_time()
         trio.lowlevel.add_instrument(self)

@@ -38,7 +38,10 @@ def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
 
 
 def service_flags() -> list[str]:
-    """Return the flags of `ishmael.service`, without those from variables; none if systemd does not know it."""
+    """Return the `ishmaeld` flags in the `ExecStart` of `ishmael.service`; [] if systemd does not know that unit.
+
+    Arguments that contain a variable, such as `$OPTIONS`, are left out.
+    """
     try:
         command = ["systemctl", "show", "--value", "--property=ExecStart", "ishmael.service"]
         shown = subprocess.run(command, capture_output=True, text=True, timeout=QUERY_S, check=False).stdout

@@ -31,7 +31,7 @@ logger = logging.getLogger("ishmael.traces")
 async def start_webhooks(
     store: StateStore, hooks: Sequence[Webhook], explainer: Explainer | None, host_name: str, nursery: trio.Nursery
 ) -> list[Receiver]:
-    """Start the deliveries. Their receivers report the condition `webhook`."""
+    """Start a delivery task for each webhook, and return the receivers, which report failing webhooks as conditions."""
     recorded = store.log.state(CONDITIONS, HOST).open.values() if hooks else ()
     problems = {condition.subject: condition.cause for condition in recorded if condition.kind == KIND}
     receivers = [Receiver(hook, problems.get(hook.name, "")) for hook in hooks]

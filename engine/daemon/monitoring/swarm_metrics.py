@@ -16,7 +16,7 @@ from engine.swarm.reactor import SwarmReactor
 
 
 class SwarmMetrics(Collector):
-    """Counts in this manager's views at each scrape."""
+    """A Prometheus collector that counts the swarm's replicas, tasks and nodes at each scrape."""
 
     def __init__(self, swarm: SwarmReactor) -> None:
         self._swarm = swarm

@@ -42,7 +42,10 @@ def listed(names: Collection[str]) -> str:
 
 
 def damage(store: StateStore, data_root: str, log_damage: Callable[[], str]) -> Iterator[Condition]:
-    """Report a damaged log or key store, and a failed commit. `log_damage` returns the log's damage, or ""."""
+    """Report a damaged event log or key store, and a commit that has failed or hangs.
+
+    `log_damage` returns a description of the damage to the log, or "" if there is none.
+    """
     remedy = "Restore a backup with `ishmaeld restore`."
     for subject, cause in (("log", log_damage()), ("keys", store.vault.damage)):
         if cause:
@@ -100,7 +103,10 @@ def stuck_steps(store: StateStore) -> Iterator[Condition]:
 
 
 def dropped_output(views: Views, runtime: Runtime, exec_root: str) -> Iterator[Condition]:
-    """One condition for all containers, so that they cannot flood the log with it."""
+    """Report the containers whose log lines were dropped recently.
+
+    One condition names all of them, so that many containers cannot flood the event log with conditions.
+    """
     container_ids = runtime.dropped_output(DROPPED_RECENTLY_S)
     if container_ids:
         states = {container_id: views.containers.get(container_id) for container_id in container_ids}

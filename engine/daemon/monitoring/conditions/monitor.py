@@ -58,7 +58,10 @@ class ConditionMonitor:
         return tuple(sorted(dated, key=lambda condition: condition.severity is not Severity.ERROR))
 
     async def run(self) -> None:
-        """Repeat the probes and record changes, until cancelled. Conditions that were open before keep their time."""
+        """Repeat the probes and record changes, until cancelled.
+
+        A condition that an earlier engine has recorded, and that still holds, keeps its original `since`.
+        """
         recorded = self._store.log.state(CONDITIONS, HOST).open
         self._since |= {key: condition.since for key, condition in recorded.items()}
         async with trio.open_nursery() as nursery:

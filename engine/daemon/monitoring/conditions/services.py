@@ -14,7 +14,11 @@ CONDITIONS_MAX = 20
 
 
 class ServiceCheck:
-    """A check that remembers since when each slot has been empty, because a slot's tasks may come and go meanwhile."""
+    """Reports the services that lack replicas or have a paused update.
+
+    It remembers since when each slot has had no working task. The tasks themselves cannot tell, because a failing slot
+    gets one new task after another.
+    """
 
     def __init__(self, swarm: SwarmReactor) -> None:
         self._swarm = swarm

@@ -24,10 +24,12 @@ _REFUSALS = frozenset({400, 413, 422})
 
 
 class Receiver:
-    """The other end of a webhook. No message quotes its URL or its headers, which have tokens.
+    """The destination of a webhook: a URL or a file.
+
+    Error messages never quote the URL or the headers, because those may contain tokens.
 
     Args:
-        problem: The cause of its condition, if an earlier engine has raised one.
+        problem: Why deliveries were failing according to the previous engine's condition; "" if they were not.
     """
 
     def __init__(self, hook: Webhook, problem: str = "") -> None:

@@ -1,6 +1,6 @@
-"""Tells a person the outcomes of updates, and the conditions that last: in order, and at least once.
+"""Sends texts for people to a webhook: the outcomes of upgrades, and lasting conditions. In order, at least once.
 
-The texts are made from the messages of `/events`, behind the same cursor as that of any other webhook.
+The texts are derived from the messages of `/events`. As for any webhook, a named cursor records what was delivered.
 """
 
 from __future__ import annotations
@@ -89,10 +89,10 @@ class TextDelivery:
 
     def _summary(self, newest: Sequence[Text], count: int) -> Text:
         """Name the open errors first, so that a receiver's limit cuts only the oldest texts."""
-        errors = [each for each in self._open_conditions() if each.severity is Severity.ERROR]
-        names = ", ".join(each.key for each in errors) or "none"
+        errors = [condition for condition in self._open_conditions() if condition.severity is Severity.ERROR]
+        names = ", ".join(error.key for error in errors) or "none"
         lines = [f"{count} messages could not be sent in time. Errors that are still open: {names}."]
-        lines += (f"Error: {each.cause}"[:SUMMARY_LINE_LENGTH_MAX] for each in errors[:SUMMARY_TEXTS_MAX])
+        lines += (f"Error: {error.cause}"[:SUMMARY_LINE_LENGTH_MAX] for error in errors[:SUMMARY_TEXTS_MAX])
         lines.append(f"`docker why` has the details. The last {len(newest)} messages, newest first:")
         lines += (" ".join(text.lines)[:SUMMARY_LINE_LENGTH_MAX] for text in reversed(newest))
         return Text(tuple(lines), is_urgent=bool(errors) or any(text.is_urgent for text in newest))
