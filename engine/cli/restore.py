@@ -395,7 +395,8 @@ def _endings(log: Application, root: Path) -> Iterator[tuple[str, list[Command]]
     for scope in log.live(LEGACY_DEPLOYMENTS):
         if log.state(LEGACY_DEPLOYMENTS, scope).rollback is not None:
             kept = [
-                KeepSnapshot(reference=each) for each in dict.fromkeys(log.state(LEGACY_DEPLOYMENTS, scope).snapshots)
+                KeepSnapshot(reference=snapshot_reference)
+                for snapshot_reference in dict.fromkeys(log.state(LEGACY_DEPLOYMENTS, scope).snapshots)
             ]
             yield f"the rollback of {scope.partition('/')[2]}", [*kept, EndDeployments(scope=scope)]
     for reference in log.live(SNAPSHOT):

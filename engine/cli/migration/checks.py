@@ -61,7 +61,9 @@ async def _bound_paths(client: httpx.AsyncClient) -> list[tuple[ObjectRef, Path]
         paths = [options.get("device", ""), *(path for value in values for path in value.split(":"))]
         found += ((ObjectRef.volume(volume["Name"]), path) for path in paths)
     for name, container in (await inspect_all(client)).items():
-        found += ((ObjectRef.container(name), each["Source"]) for each in container["Mounts"] if each["Type"] == "bind")
+        found += (
+            (ObjectRef.container(name), mount["Source"]) for mount in container["Mounts"] if mount["Type"] == "bind"
+        )
     return [(ref, Path(path)) for ref, path in found if path.startswith("/")]
 
 
@@ -88,7 +90,11 @@ async def shared_files(docker: httpx.AsyncClient, source: DockerObjects) -> list
 
 async def other_devices(ishmael: httpx.AsyncClient, source: DockerObjects) -> list[str]:
     """Return a sentence for each local volume whose device is not the one that Docker has for that name."""
-    dockers = {each.name: each.record for each in source.objects if each.kind is ObjectKind.VOLUME}
+    dockers = {
+        docker_object.name: docker_object.record
+        for docker_object in source.objects
+        if docker_object.kind is ObjectKind.VOLUME
+    }
     return [
         f"volume {volume['Name']} does not exist with the same device in Docker: create it there with its options"
         for volume in (await get(ishmael, "/volumes"))["Volumes"] or ()
@@ -111,8 +117,8 @@ async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> li
         host = containers[name]["HostConfig"]
         if containers[name]["State"].get("Paused"):
             lines.append(f"container {name} is paused, and runs afterwards")
-        bindings = (each for bindings in (host.get("PortBindings") or {}).values() for each in bindings or ())
-        if host.get("PublishAllPorts") or any(each["HostPort"] in ("", "0") for each in bindings):
+        bindings = (binding for bindings in (host.get("PortBindings") or {}).values() for binding in bindings or ())
+        if host.get("PublishAllPorts") or any(binding["HostPort"] in ("", "0") for binding in bindings):
             lines.append(f"container {name} has random ports of the host, and gets others as with any restart")
     for unit in attached_units:
         if units.show(unit, "ExecStop") or units.show(unit, "ExecStopPost"):
@@ -129,8 +135,8 @@ def changed_by_start(containers: Containers) -> Iterator[str]:
     for name in running(containers):
         container = containers[name]
         host = container["HostConfig"]
-        paths = [each["Source"] for each in container["Mounts"] if each["Type"] == "bind"]
-        paths += (each["PathOnHost"] for each in host.get("Devices") or ())
+        paths = [mount["Source"] for mount in container["Mounts"] if mount["Type"] == "bind"]
+        paths += (device["PathOnHost"] for device in host.get("Devices") or ())
         for path in paths:
             with contextlib.suppress(OSError):  # `binds_into` names what cannot be examined.
                 if not exists(path):
@@ -203,22 +209,22 @@ def left_in_ishmael(containers: Containers, imported: Mapping[str, str]) -> Iter
 
 def other_binds(containers: Containers, dockers: Iterable[DockerObject]) -> Iterator[str]:
     """Yield a sentence for each folder that a container mounts by now, and the one of its name in Docker does not."""
-    for each in dockers:
-        if each.kind is not ObjectKind.CONTAINER or each.name not in containers:
+    for original in dockers:
+        if original.kind is not ObjectKind.CONTAINER or original.name not in containers:
             continue
-        points = each.record.get("MountPoints") or {}
-        for mount in containers[each.name].get("Mounts") or ():
+        points = original.record.get("MountPoints") or {}
+        for mount in containers[original.name].get("Mounts") or ():
             former = points.get(mount["Destination"], {}).get("Source") or ""
             if mount["Type"] == "bind" and posixpath.normpath(mount["Source"]) != posixpath.normpath(former):
-                yield f"container {each.name} binds {mount['Source']} by now, and Docker starts it without that"
-        differing = _subpaths(containers[each.name]) ^ _subpaths(each.record)
+                yield f"container {original.name} binds {mount['Source']} by now, and Docker starts it without that"
+        differing = _subpaths(containers[original.name]) ^ _subpaths(original.record)
         for path in sorted({path for path, _ in differing}):
-            yield f"container {each.name} has another subpath at {path} by now, so Docker starts it on other data"
+            yield f"container {original.name} has another subpath at {path} by now, so Docker starts it on other data"
 
 
 def _subpaths(container: Document) -> set[tuple[str, str]]:
     mounts = container.get("HostConfig", {}).get("Mounts") or ()
-    subpaths = {each["Target"]: (each.get("VolumeOptions") or {}).get("Subpath") for each in mounts}
+    subpaths = {mount["Target"]: (mount.get("VolumeOptions") or {}).get("Subpath") for mount in mounts}
     return {(path, subpath) for path, subpath in subpaths.items() if subpath}
 
 

@@ -56,11 +56,13 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
         ConfigError: Another object has a name that the import needs.
     """
     taken = {}
-    for each in source.objects:
-        same_image = await inspect(ishmael, ObjectRef.image(each.id)) if each.kind is ObjectKind.IMAGE else {}
-        for ref in each.refs:
+    for docker_object in source.objects:
+        same_image = (
+            await inspect(ishmael, ObjectRef.image(docker_object.id)) if docker_object.kind is ObjectKind.IMAGE else {}
+        )
+        for ref in docker_object.refs:
             own = await inspect(ishmael, ref)
-            is_in_same_plugin = bool(each.volume_plugin) and own.get("Driver") == each.volume_plugin
+            is_in_same_plugin = bool(docker_object.volume_plugin) and own.get("Driver") == docker_object.volume_plugin
             if own and own != same_image and not is_in_same_plugin:
                 taken[ref] = own
     if not taken:

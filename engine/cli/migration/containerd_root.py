@@ -73,11 +73,13 @@ class ContainerdRoot:
             if is_file(blob := self._blob(pending.pop(0))):
                 document = json.loads(blob.read_bytes())
                 entries = document.get("manifests") or ()
-                pending += [each["digest"] for each in entries if _ATTESTATION not in (each.get("annotations") or ())]
+                pending += [
+                    entry["digest"] for entry in entries if _ATTESTATION not in (entry.get("annotations") or ())
+                ]
                 parts = [
-                    self._blob(each["digest"])
-                    for each in (document.get("config"), *(document.get("layers") or ()))
-                    if each
+                    self._blob(descriptor["digest"])
+                    for descriptor in (document.get("config"), *(document.get("layers") or ()))
+                    if descriptor
                 ]
                 if parts and all(map(is_file, parts)):
                     return parts[0]

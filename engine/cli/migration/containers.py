@@ -26,22 +26,25 @@ async def inspect_all(client: httpx.AsyncClient) -> Containers:
     rows = (await client.get("/containers/json?all=1")).raise_for_status().json()
     responses = [await client.get(f"/containers/{row['Id']}/json") for row in rows]
     documents = (parse_response(response) for response in responses if response.status_code != 404)
-    return {each["Name"][1:]: each for each in documents if TASK_LABEL not in _labels(each)}
+    return {document["Name"][1:]: document for document in documents if TASK_LABEL not in _labels(document)}
 
 
 def running(containers: Containers) -> list[str]:
-    return sorted(name for name, each in containers.items() if each["State"]["Running"])
+    return sorted(name for name, container in containers.items() if container["State"]["Running"])
 
 
 def volume_mounts(container: Document) -> dict[str, str]:
-    mounts = by_absolute_path({each["Destination"]: each for each in container.get("Mounts") or ()})
-    return {path: each["Name"] for path, each in mounts.items() if each["Type"] == "volume"}
+    mounts = by_absolute_path({mount["Destination"]: mount for mount in container.get("Mounts") or ()})
+    return {path: mount["Name"] for path, mount in mounts.items() if mount["Type"] == "volume"}
 
 
 def addresses(container: Document) -> dict[str, list[str]]:
     """Return the addresses of a running container by the name of the network."""
     networks = container["NetworkSettings"]["Networks"] or {}
-    return {name: [*filter(None, (each["IPAddress"], each["GlobalIPv6Address"]))] for name, each in networks.items()}
+    return {
+        name: [*filter(None, (endpoint["IPAddress"], endpoint["GlobalIPv6Address"]))]
+        for name, endpoint in networks.items()
+    }
 
 
 def dependents(needs: Mapping[str, Collection[str]], names: Collection[str]) -> set[str]:
@@ -54,7 +57,7 @@ def dependents(needs: Mapping[str, Collection[str]], names: Collection[str]) -> 
 
 def dependencies(containers: Containers) -> dict[str, dict[str, Need]]:
     """Return what each container needs from which others. A cycle is broken at one place."""
-    graph = {name: dict(_declared(each, containers)) for name, each in containers.items()}
+    graph = {name: dict(_declared(container, containers)) for name, container in containers.items()}
     while True:
         try:
             TopologicalSorter(graph).prepare()

@@ -93,7 +93,7 @@ async def of_object(source: DockerObjects, each: DockerObject, data_root: Path) 
 def table(copies: Sequence[Copy]) -> list[str]:
     """Return the lines of a table with the real paths and their devices."""
     rows = [("DATA", "SIZE", "DEVICE", "SOURCE", "DEVICE", "TARGET")]
-    rows += [(each.subject, human_size(each.size_bytes), *_cells(each.source), *_cells(each.target)) for each in copies]
+    rows += [(copy.subject, human_size(copy.size_bytes), *_cells(copy.source), *_cells(copy.target)) for copy in copies]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
@@ -106,13 +106,13 @@ def _cells(path: Path) -> tuple[str, str]:
 def check_room(copies: Iterable[Copy]) -> None:
     """Raise ConfigError if the copies do not fit on their disks, or a target cannot be written."""
     by_disk: dict[str, list[Copy]] = {}
-    for each in copies:
-        if not os.access(_existing(each.target), os.W_OK):
-            raise ConfigError(f"{real_path(each.target)} is read-only")
-        by_disk.setdefault(_disk(each.target), []).append(each)
+    for copy in copies:
+        if not os.access(_existing(copy.target), os.W_OK):
+            raise ConfigError(f"{real_path(copy.target)} is read-only")
+        by_disk.setdefault(_disk(copy.target), []).append(copy)
     for group in by_disk.values():
         folder = _existing(group[0].target)
-        size_bytes = sum(each.size_bytes for each in group)
+        size_bytes = sum(member.size_bytes for member in group)
         free_bytes = shutil.disk_usage(folder).free
         if size_bytes and size_bytes + SPARE_BYTES > free_bytes:
             raise ConfigError(
@@ -120,7 +120,7 @@ def check_room(copies: Iterable[Copy]) -> None:
                 f"{Mounts().mount_point_of(folder)} has {human_size(free_bytes)} free. "
                 "Enlarge that disk, or make room on it"
             )
-        inodes = sum(each.inodes for each in group)
+        inodes = sum(member.inodes for member in group)
         limits = os.statvfs(folder)
         if limits.f_files and inodes > limits.f_favail:  # Some file systems have no limit.
             raise ConfigError(
@@ -133,13 +133,13 @@ def is_short_afterwards(copies: Iterable[Copy], folder: Path, keep_free: str) ->
     """Return whether a folder's disk would have less free space than the setting `keep-free` asks for."""
     disk = _disk(folder)
     usage = shutil.disk_usage(_existing(folder))
-    size_bytes = sum(each.size_bytes for each in copies if _disk(each.target) == disk)
+    size_bytes = sum(copy.size_bytes for copy in copies if _disk(copy.target) == disk)
     return bool(keep_free) and usage.free - size_bytes < limit_bytes(keep_free, usage.total)
 
 
 def check_same_disks(copies: Sequence[Copy], source: DockerObjects, data_root: Path) -> None:
     """Raise ConfigError if data would leave its disk, which may be the large or the encrypted one."""
-    leaving = [each for each in copies if each.leaves_disk]
+    leaving = [copy for copy in copies if copy.leaves_disk]
     if not leaving:
         return
     dockers = Places(source.folders)
@@ -147,11 +147,11 @@ def check_same_disks(copies: Sequence[Copy], source: DockerObjects, data_root: P
     volumes = source.root.path / "volumes"
     # Only the outermost folder that is on the wrong disk gets advice, because it takes the others with it.
     outer = [Copy("", root, data_root, 0), Copy("", volumes, data_root / DataFolder.VOLUMES, 0)]
-    disks = {_disk(each.source) for each in leaving}
-    misplaced = [each for each in outer if each.leaves_disk and _disk(each.source) in disks][:1] or leaving
-    advice = dict.fromkeys(_advice(each, dockers, data_root) for each in misplaced)
+    disks = {_disk(copy.source) for copy in leaving}
+    misplaced = [copy for copy in outer if copy.leaves_disk and _disk(copy.source) in disks][:1] or leaving
+    advice = dict.fromkeys(_advice(copy, dockers, data_root) for copy in misplaced)
     say(*advice)
-    subjects = ", ".join(dict.fromkeys(each.subject for each in leaving))
+    subjects = ", ".join(dict.fromkeys(copy.subject for copy in leaving))
     raise ConfigError(
         f"data would be copied to another disk: {subjects}. Keep it on its disk as described above, or accept that "
         "with --allow-other-disk"

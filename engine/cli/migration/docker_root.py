@@ -104,7 +104,7 @@ class DockerRoot:
         """
         names_by_id = self._containerd.images() | self._classic_images()
         for tag, by_driver in self.contested_tags().items():
-            for image_id in (each for driver, each in by_driver.items() if driver != self.driver):
+            for image_id in (other_id for driver, other_id in by_driver.items() if driver != self.driver):
                 names_by_id[image_id] = [name for name in names_by_id[image_id] if _familiar(name) != tag]
         steps = {*self.parents().values()} - {container.get("Image") for container in self.containers()}
         return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
@@ -219,7 +219,7 @@ class DockerRoot:
     def bridges(self) -> list[str]:
         """Return the names of the bridges that dockerd has created, and would delete with their networks."""
         records = self._network_records("bridge")
-        return [each["BridgeName"] for each in records if each.get("BridgeIfaceCreator") == _CREATED_BY_DOCKERD]
+        return [record["BridgeName"] for record in records if record.get("BridgeIfaceCreator") == _CREATED_BY_DOCKERD]
 
     def _network_records(self, kind: str) -> list[Document]:
         entries = bolt.bucket((self.path / "network/files/local-kv.db").read_bytes(), b"libnetwork")

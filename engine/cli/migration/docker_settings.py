@@ -63,7 +63,9 @@ class DockerSettings:
             problems.append(f"dockerd's flags from {error.argument_name} on cannot be read: compare them yourself")
         values = options.given(arguments, settings.read(process / "cwd" / arguments.config_file))
         origins = dict.fromkeys(values, arguments.config_file)
-        origins |= {each.key: f"dockerd's flag --{each.flag}" for each in OPTIONS if each.flag in vars(arguments)}
+        origins |= {
+            option.key: f"dockerd's flag --{option.flag}" for option in OPTIONS if option.flag in vars(arguments)
+        }
         return cls(values, origins, problems)
 
     def lost(self, own: Mapping[str, object]) -> Iterator[str]:

@@ -60,9 +60,9 @@ async def try_import(
     async with _scratch_engine(config, _parent_interfaces(source)) as scratch:
         importer = Importer(dataclasses.replace(source, objects=staying), scratch, is_dry_run=True)
         importer.failed.update(failed)
-        for each in staying:
-            if each.ref not in failed:
-                await importer.add(each)
+        for docker_object in staying:
+            if docker_object.ref not in failed:
+                await importer.add(docker_object)
         # The scratch engine lacks an administrator's bridge, from which both real engines take the same addresses.
         if config.bridge != (source.default_network.get("Options") or {}).get(BRIDGE_NAME):
             await importer.compare_default_network()
@@ -78,7 +78,7 @@ async def try_import(
 
 def outlasting_stop(source: DockerObjects) -> list[DockerObject]:
     """Return the objects without the containers that run with --rm."""
-    return [each for each in source.objects if not _is_deleted_by_stop(each.record)]
+    return [docker_object for docker_object in source.objects if not _is_deleted_by_stop(docker_object.record)]
 
 
 def _is_deleted_by_stop(record: dict[str, dict[str, bool]]) -> bool:
@@ -87,7 +87,7 @@ def _is_deleted_by_stop(record: dict[str, dict[str, bool]]) -> bool:
 
 def _parent_interfaces(source: DockerObjects) -> set[str]:
     """Return the host's interfaces that macvlan and ipvlan networks need. The parent `eth0.10` needs `eth0`."""
-    networks = (each.record for each in source.objects if each.kind is ObjectKind.NETWORK)
+    networks = (docker_object.record for docker_object in source.objects if docker_object.kind is ObjectKind.NETWORK)
     parents = {(network_body(record).get("Options") or {}).get("parent", "") for record in networks}
     parents |= {name.rpartition(".")[0] for name in parents}
     return parents.intersection(name for _, name in socket.if_nameindex())

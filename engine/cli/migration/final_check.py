@@ -63,7 +63,9 @@ async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list
             await upgrade_records(data_root, ishmael)
             status = await read_status(ishmael)
             source = await DockerObjects.read(root, launcher)
-            problems = [await _problem_of(each, source, status, ishmael, config) for each in source.objects]
+            problems = [
+                await _problem_of(docker_object, source, status, ishmael, config) for docker_object in source.objects
+            ]
             problems += _files_below_devices(source)
             problems += await checks.binds_into(ishmael, source)
     finally:
@@ -111,11 +113,11 @@ async def _change_of_volume(
 
 def _files_below_devices(source: DockerObjects) -> Iterator[str]:
     """Yield a sentence for each volume whose `_data` was written to while its device was not mounted there."""
-    for each in source.objects:
-        if each.kind is ObjectKind.VOLUME and not each.is_plain_volume:
-            data = source.root.volume_data(each.name)
+    for docker_object in source.objects:
+        if docker_object.kind is ObjectKind.VOLUME and not docker_object.is_plain_volume:
+            data = source.root.volume_data(docker_object.name)
             if not is_elsewhere(data) and names_in(data):
-                yield f"{data} has files that are not on the device of {each.ref}, and were not copied"
+                yield f"{data} has files that are not on the device of {docker_object.ref}, and were not copied"
 
 
 def _unknown_files(root: Path) -> Iterator[str]:

@@ -130,8 +130,14 @@ class Importer:
         self._images: dict[str, str] = {}
         """For Docker's id of an image, a name of the one without files that a dry run has loaded."""
         self._untried: set[ObjectRef] = set()
-        self._running = {each.ref for each in source.objects if each.record.get("State", {}).get("Running")}
-        self._volumes = {each.name for each in source.objects if each.kind is ObjectKind.VOLUME}
+        self._running = {
+            docker_object.ref
+            for docker_object in source.objects
+            if docker_object.record.get("State", {}).get("Running")
+        }
+        self._volumes = {
+            docker_object.name for docker_object in source.objects if docker_object.kind is ObjectKind.VOLUME
+        }
         self.failed: dict[ObjectRef, str] = {}
         self.warnings: list[str] = []
         self.notes = list(_ALWAYS)
@@ -144,21 +150,25 @@ class Importer:
             command: The subcommand of `ishmaeld` that continues after an interruption.
         """
         client = self._client
-        new = [each.ref for each in objects if not await inspect(client, each.ref)]
+        new = [candidate.ref for candidate in objects if not await inspect(client, candidate.ref)]
         await report(client, ReportImport(unfinished=command, reserved=texts(new)))
         status = await read_status(client)
-        for each in objects:
-            version = await self._version(each)  # before the copy, so that a write during it counts as a change
-            outcome = await self.add(each)
+        for docker_object in objects:
+            version = await self._version(
+                docker_object
+            )  # before the copy, so that a write during it counts as a change
+            outcome = await self.add(docker_object)
             # What exists already may only have the same name. But an image is found by its digest, and only an
             # interrupted attempt can have created an object whose name is reserved.
-            is_dockers = outcome != EXISTS or each.kind is ObjectKind.IMAGE or each.ref in status.reserved
-            if not is_dockers and (earlier := status.imported_version(each.ref)) and earlier != version:
-                self.failed[each.ref] = _OUTDATED
+            is_dockers = (
+                outcome != EXISTS or docker_object.kind is ObjectKind.IMAGE or docker_object.ref in status.reserved
+            )
+            if not is_dockers and (earlier := status.imported_version(docker_object.ref)) and earlier != version:
+                self.failed[docker_object.ref] = _OUTDATED
                 outcome = f"failed: {_OUTDATED}"
-            say(f"{each.ref}: {outcome}")
-            if is_dockers and each.ref not in self.failed:
-                await self._record(each, version, command)
+            say(f"{docker_object.ref}: {outcome}")
+            if is_dockers and docker_object.ref not in self.failed:
+                await self._record(docker_object, version, command)
 
     async def _version(self, each: DockerObject) -> str:
         try:
@@ -219,7 +229,7 @@ class Importer:
                 loaded = parse_response(await self._client.post("/images/load?quiet=1", content=archive))
             if self._is_dry_run:
                 self._images[name] = loaded["stream"].split()[-1]
-        own, parent = (self._images.get(each, each) for each in (name, image.record["Parent"]))
+        own, parent = (self._images.get(reference, reference) for reference in (name, image.record["Parent"]))
         await self._post("image", {"Image": own, "RepoDigests": image.record["Digests"], "Parent": parent})
         return EXISTS if not is_new else IMPORTED if free == tags else f"{IMPORTED}, without the names that are in use"
 
@@ -258,7 +268,9 @@ class Importer:
             return EXISTS
         self._check_container(container)
         image = await self._image_of(container)
-        networks = {each["Name"]: each["Id"] for each in (await client.get("/networks")).raise_for_status().json()}
+        networks = {
+            network["Name"]: network["Id"] for network in (await client.get("/networks")).raise_for_status().json()
+        }
         body = records.container_body(record, image, networks, self._addresses.get(container.name, {}))
         if mounts := body["HostConfig"].get("Mounts"):
             mounts = [await self._with_same_image(container, mount) for mount in mounts]

@@ -259,21 +259,25 @@ class _Forward(_Migration):
             await remove(ishmael, plan.outdated, forget=False)
             await report(ishmael, ReportImport(resets=True))  # Giving up must remove nothing of an earlier migration.
             self._save(progress, Step.STOP_DOCKER)
-            expected = {each.ref for each in plan.source.objects}
+            expected = {docker_object.ref for docker_object in plan.source.objects}
             await report(ishmael, ReportImport(unfinished="migrate", reserved=texts(expected.difference(plan.failed))))
             await self._stop_containers(progress, units.DOCKER_SOCKET)
             confirmed = await DockerObjects.read_confirmed(progress.root, self._launcher, docker)
             units.replace_docker()
             last = await DockerObjects.read(progress.root, self._launcher)  # Clients could add objects until now.
-            remaining = (each for each in confirmed.objects if not confirmed.was_removed(each))
-            objects = {each.ref: each for each in (*remaining, *last.objects)}.values()
-            moving = [each for each in objects if each.ref not in plan.failed]
+            remaining = (
+                docker_object for docker_object in confirmed.objects if not confirmed.was_removed(docker_object)
+            )
+            objects = {docker_object.ref: docker_object for docker_object in (*remaining, *last.objects)}.values()
+            moving = [docker_object for docker_object in objects if docker_object.ref not in plan.failed]
             status = await read_status(ishmael)
             beginning = ReportImport(
                 unfinished="migrate",
                 resets=True,
-                reserved=texts(each.ref for each in moving),
-                added=texts([ref for each in moving for ref in each.refs if not await inspect(ishmael, ref)]),
+                reserved=texts(docker_object.ref for docker_object in moving),
+                added=texts(
+                    [ref for docker_object in moving for ref in docker_object.refs if not await inspect(ishmael, ref)]
+                ),
                 left_behind=texts(plan.failed),
                 runs=status.runs,
                 fingerprints=await volumes.fingerprints(self._launcher, self._data_root, status.volumes),
@@ -299,9 +303,13 @@ class _Forward(_Migration):
         async with _ishmael() as ishmael:
             status = await read_status(ishmael)
             left_behind = status.left_behind
-            due = [each for each in source.objects if status.imported_version(each.ref) is None]
+            due = [
+                docker_object for docker_object in source.objects if status.imported_version(docker_object.ref) is None
+            ]
             importer = Importer(source, ishmael, progress.addresses)
-            await importer.add_and_record([each for each in due if each.ref not in left_behind], "migrate")
+            await importer.add_and_record(
+                [docker_object for docker_object in due if docker_object.ref not in left_behind], "migrate"
+            )
             # Every object that Docker has listed was reserved, and only its arrival has released it.
             missing = (await read_status(ishmael)).reserved.union(importer.failed)
             unread = missing.difference(importer.failed)
@@ -453,15 +461,17 @@ class _Back(_Migration):
         due = await self._due_copies(progress, status)
         planned: list[copies.Copy] = []
         warnings: list[str] = []
-        for each in due.values():
-            copy, *set_aside = await each.plan()
+        for due_volume in due.values():
+            copy, *set_aside = await due_volume.plan()
             planned += [copy, *set_aside]
             warnings += (
                 f"the {old.subject} leave their disk, for {old.target}" for old in set_aside if old.leaves_disk
             )
-            ref = ObjectRef.volume(each.data.parent.name)
-            warnings += (f"{path} shows the newer {ref} only after you mount it again" for path in each.stale_mounts())
-        replaced = {each.data for each in due.values()}
+            ref = ObjectRef.volume(due_volume.data.parent.name)
+            warnings += (
+                f"{path} shows the newer {ref} only after you mount it again" for path in due_volume.stale_mounts()
+            )
+        replaced = {volume.data for volume in due.values()}
         for name in sorted({*status.volumes, *(data.parent.name for data in replaced)}):
             ref = ObjectRef.volume(name)
             data = progress.root.volume_data(name)
@@ -524,7 +534,12 @@ class _Back(_Migration):
                 say(f"Warning: containers of Ishmael may still run, and all volumes are copied back: {error}")
                 await self._copy_without_log(progress, objects)
                 return
-            await engine.yield_networks({"bridge", *(each.name for each in objects if each.kind is ObjectKind.NETWORK)})
+            await engine.yield_networks(
+                {
+                    "bridge",
+                    *(docker_object.name for docker_object in objects if docker_object.kind is ObjectKind.NETWORK),
+                }
+            )
             await engine.teardown()
             store = engine.store
             cause = Cause(actor="ishmaeld migrate-back", correlation="migration")
@@ -537,14 +552,18 @@ class _Back(_Migration):
             objects = (await DockerObjects.read(progress.root, self._launcher)).objects
             ending = ReportImport(
                 resets=True,
-                added=texts(ref for each in objects for ref in each.refs),
+                added=texts(ref for docker_object in objects for ref in docker_object.refs),
                 runs=status.runs,
                 fingerprints=store.docker_import.fingerprints,
             )
             await store.log.execute(ending, cause=cause)
 
     async def _copy_without_log(self, progress: Progress, objects: Sequence[DockerObject]) -> None:
-        elsewhere = {each.name for each in objects if each.kind is ObjectKind.VOLUME and not each.is_plain_volume}
+        elsewhere = {
+            docker_object.name
+            for docker_object in objects
+            if docker_object.kind is ObjectKind.VOLUME and not docker_object.is_plain_volume
+        }
         names = [name for name in names_in(self._data_root / "volumes") if name not in elsewhere]
         status = ImportStatus(volumes=tuple(name for name in names if exists(volumes.data_of(self._data_root, name))))
         for copy in (await self._due_copies(progress, status)).values():
@@ -602,7 +621,7 @@ def _check_movable(running: Sequence[str], plan: Plan, own_default_network: Docu
     if stuck := [f"{ref}: {plan.failed[ref]}" for ref in map(ObjectRef.container, running) if ref in plan.failed]:
         say(*(f"Warning: {line}" for line in plan.warnings))  # They have the cause, such as a missing setting.
         raise ConfigError(f"a running container cannot be imported ({'; '.join(stuck)}). Repair or stop it")
-    if names := ", ".join(each["Name"] for each in own_default_network.get("Containers", {}).values()):
+    if names := ", ".join(endpoint["Name"] for endpoint in own_default_network.get("Containers", {}).values()):
         raise ConfigError(
             f"Ishmael's default network gets the addresses of Docker's: first disconnect {names} from it, with "
             f"`docker -H unix://{units.SOCKET_BESIDE_DOCKER} network disconnect bridge NAME`"

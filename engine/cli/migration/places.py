@@ -27,13 +27,13 @@ class Mounts:
 
     def __init__(self) -> None:
         # A later mount covers an earlier one at the same path.
-        self._shown = {Path(each.mount_point): Location(each.device, Path(each.root)) for each in mountinfo.read()}
+        self._shown = {Path(mount.mount_point): Location(mount.device, Path(mount.root)) for mount in mountinfo.read()}
         self._shown.setdefault(Path("/"), Location("", Path("/")))  # in a chroot
 
     def mount_point_of(self, path: Path) -> Path:
         """Return the innermost mount point above the place that a path leads to."""
         path = real_path(path)
-        return next(each for each in (path, *path.parents) if each in self._shown)
+        return next(ancestor for ancestor in (path, *path.parents) if ancestor in self._shown)
 
     def locate(self, path: Path) -> Location:
         mount_point = self.mount_point_of(path)
@@ -56,7 +56,7 @@ class Mounts:
         """Yield each folder that is the same as another one or inside it, with that one."""
         seen: dict[Location, Path] = {}
         for location, folder in sorted((self.locate(folder), folder) for folder in set(folders)):
-            yield from ((folder, seen[each]) for each in location.with_parents if each in seen)
+            yield from ((folder, seen[ancestor]) for ancestor in location.with_parents if ancestor in seen)
             seen.setdefault(location, folder)
 
 

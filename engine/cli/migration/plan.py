@@ -68,7 +68,7 @@ async def make_plan(
         copies.check_same_disks(planned, source, data_root)
     copies.check_room(planned)
     mounts = Mounts()
-    plan.disks = {str(mounts.mount_point_of(path)) for each in planned for path in (each.source, each.target)}
+    plan.disks = {str(mounts.mount_point_of(path)) for copy in planned for path in (copy.source, copy.target)}
     is_short = copies.is_short_afterwards(planned, data_root / DataFolder.CONTAINERS, config.disk.keep_free)
     if is_short and _has_rotated_logs(source):
         plan.warnings.append("the copy leaves less space than disk.keep-free asks for, so rotated logs get deleted")
@@ -94,28 +94,32 @@ async def make_plan(
 
 async def _open_trees(plan: Plan, data_root: Path) -> list[copies.Copy]:
     planned = []
-    for each in dry_run.outlasting_stop(plan.source):
+    for docker_object in dry_run.outlasting_stop(plan.source):
         try:
-            planned += await copies.of_object(plan.source, each, data_root)
+            planned += await copies.of_object(plan.source, docker_object, data_root)
         except FAILURES as error:
-            plan.failed[each.ref] = str(error)
+            plan.failed[docker_object.ref] = str(error)
     return planned
 
 
 def _has_rotated_logs(source: DockerObjects) -> bool:
-    return any(len(source.root.logs(each.id)) > 1 for each in source.objects if each.kind is ObjectKind.CONTAINER)
+    return any(
+        len(source.root.logs(docker_object.id)) > 1
+        for docker_object in source.objects
+        if docker_object.kind is ObjectKind.CONTAINER
+    )
 
 
 def _check_targets(plan: Plan, planned: Iterable[copies.Copy], data_root: Path) -> None:
     dockers = Places(plan.source.folders)
-    for target in sorted({each.target for each in planned}):
+    for target in sorted({copy.target for copy in planned}):
         if target in dockers:
             raise ConfigError(f"{target} is inside Docker's data, and would be deleted with it: choose another place")
         if is_link(target) and not is_directory(target):
             raise ConfigError(f"{target} leads to {trees.real_path(target)}, which is missing")
-    for each in plan.source.objects:
-        if each.is_plain_volume and each.ref not in plan.outdated:
-            trees.check_vacant(volumes.data_of(data_root, each.name))
+    for docker_object in plan.source.objects:
+        if docker_object.is_plain_volume and docker_object.ref not in plan.outdated:
+            trees.check_vacant(volumes.data_of(data_root, docker_object.name))
 
 
 async def _add_plugin_volumes(
@@ -125,7 +129,7 @@ async def _add_plugin_volumes(
     listing = await get(docker, "/volumes")
     plan.warnings += (f"Docker cannot list all volumes: {line}" for line in listing["Warnings"] or ())
     plugins = {row["Name"]: row["Driver"] for row in listing["Volumes"] or () if row["Driver"] != "local"}
-    plugins |= {each.name: each.volume_plugin for each in plan.source.objects if each.volume_plugin}
+    plugins |= {volume.name: volume.volume_plugin for volume in plan.source.objects if volume.volume_plugin}
     for name, plugin in plugins.items():
         ref = ObjectRef.volume(name)
         is_visible = (await inspect(ishmael, ref)).get("Driver") == plugin

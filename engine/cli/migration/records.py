@@ -74,22 +74,22 @@ def objects_of(root: Document, driver: str = "") -> list[DockerObject]:
     root = {**root, "containers": list(_with_unique_names(root["containers"], driver))}
     images = {image.record["Id"]: image for image in _images(root["images"], root["parents"])}
     volumes = [DockerObject(ObjectKind.VOLUME, record["Name"], record) for record in root["volumes"]]
-    networks = [DockerObject(ObjectKind.NETWORK, each["name"], each) for each in root["networks"]]
-    names = {each["id"]: each["name"] for each in root["networks"]}
-    names |= {each["ID"]: each.get("Name", "")[1:] or each["ID"] for each in root["containers"]}
+    networks = [DockerObject(ObjectKind.NETWORK, network["name"], network) for network in root["networks"]]
+    names = {network["id"]: network["name"] for network in root["networks"]}
+    names |= {container["ID"]: container.get("Name", "")[1:] or container["ID"] for container in root["containers"]}
     containers = [
-        DockerObject(ObjectKind.CONTAINER, names[each["ID"]], each)
-        if "Error" in each
-        else _container(each, names, images)
-        for each in sorted(root["containers"], key=lambda each: time_ns(each.get("Created")))
+        DockerObject(ObjectKind.CONTAINER, names[container["ID"]], container)
+        if "Error" in container
+        else _container(container, names, images)
+        for container in sorted(root["containers"], key=lambda container: time_ns(container.get("Created")))
     ]
-    networks = [each for each in networks if each.name not in BUILT_IN_NETWORKS]
+    networks = [network for network in networks if network.name not in BUILT_IN_NETWORKS]
     return [*images.values(), *volumes, *networks, *_needed_first(containers)]
 
 
 def _needed_first(containers: list[DockerObject]) -> Iterator[DockerObject]:
     """Yield each container after those that it needs. They may be younger, such as a link's replaced target."""
-    pending = {each.ref: each for each in containers}
+    pending = {docker_object.ref: docker_object for docker_object in containers}
 
     def with_needs(ref: ObjectRef) -> Iterator[DockerObject]:
         if container := pending.pop(ref, None):
@@ -97,8 +97,8 @@ def _needed_first(containers: list[DockerObject]) -> Iterator[DockerObject]:
                 yield from with_needs(other)
             yield container
 
-    for each in containers:
-        yield from with_needs(each.ref)
+    for docker_object in containers:
+        yield from with_needs(docker_object.ref)
 
 
 def _with_unique_names(containers: list[Document], driver: str) -> Iterator[Document]:
@@ -107,20 +107,22 @@ def _with_unique_names(containers: list[Document], driver: str) -> Iterator[Docu
     dockerd hides the containers of its former store, and gives their names to new ones.
     """
     by_name: dict[str, list[Document]] = {}
-    for each in containers:
-        by_name.setdefault(each.get("Name") or each["ID"], []).append(each)
+    for container in containers:
+        by_name.setdefault(container.get("Name") or container["ID"], []).append(container)
     for name, namesakes in by_name.items():
-        usable = [each for each in namesakes if "Error" not in each and driver in ("", each["Driver"])]
-        for each in namesakes:
-            if len(namesakes) == 1 or usable == [each]:
-                yield each
+        usable = [
+            candidate for candidate in namesakes if "Error" not in candidate and driver in ("", candidate["Driver"])
+        ]
+        for container in namesakes:
+            if len(namesakes) == 1 or usable == [container]:
+                yield container
                 continue
             reason = (
                 f"Docker's data root has several containers named {name[1:]}, as after a change of the image store, "
-                f"and this one has the driver {each['Driver']}. Move the folders of those that Docker does not list "
-                "out of `containers`"
+                f"and this one has the driver {container['Driver']}. Move the folders of those that Docker does "
+                "not list out of `containers`"
             )
-            yield {"Error": reason, **each, "Name": ""}
+            yield {"Error": reason, **container, "Name": ""}
 
 
 def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Iterator[DockerObject]:
@@ -131,7 +133,7 @@ def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Itera
             found.append(parent)
     for image_id in sorted(names, key=lambda image_id: len(ancestors[image_id])):
         tags = sorted(name for name in names[image_id] if "@" not in name)
-        nearest = next((each for each in ancestors[image_id] if each in names), "")
+        nearest = next((ancestor for ancestor in ancestors[image_id] if ancestor in names), "")
         record = {"Id": image_id, "Tags": tags, "Digests": sorted({*names[image_id]} - {*tags})}
         record["Parent"] = "" if names.get(nearest) else nearest
         yield DockerObject(ObjectKind.IMAGE, min(tags, default=image_id), record)
@@ -149,7 +151,7 @@ def _container(record: Document, names: Mapping[str, str], images: Mapping[str, 
         host |= {"NetworkMode": "bridge", "Links": [link for link in targets if targets[link] in names.values()]}
         others += [targets[link] for link in host["Links"]]
     endpoints = {
-        names.get(name, name): each for name, each in (record["NetworkSettings"].get("Networks") or {}).items()
+        names.get(name, name): endpoint for name, endpoint in (record["NetworkSettings"].get("Networks") or {}).items()
     }
     needs = [
         *([images[record["Image"]].ref] if record["Image"] in images and "LowerDirs" not in record else ()),
@@ -195,13 +197,13 @@ def container_body(
     config["Labels"] = {name: value for name, value in (config.get("Labels") or {}).items() if name not in dropped}
     fixed_macs = {record["MainNetwork"]: config.pop("MacAddress", "")}  # before Docker 25
     endpoints = {
-        name: {key: each.get(key) for key in _ENDPOINT_KEYS}
-        | {"MacAddress": each.get("DesiredMacAddress", fixed_macs.get(name))}
-        for name, each in record["Endpoints"].items()
+        name: {key: endpoint.get(key) for key in _ENDPOINT_KEYS}
+        | {"MacAddress": endpoint.get("DesiredMacAddress", fixed_macs.get(name))}
+        for name, endpoint in record["Endpoints"].items()
     }
     ids = {
-        name: each["NetworkID"] and network_ids.get(name, each["NetworkID"])
-        for name, each in record["Endpoints"].items()
+        name: endpoint["NetworkID"] and network_ids.get(name, endpoint["NetworkID"])
+        for name, endpoint in record["Endpoints"].items()
     }
     earlier = {
         "started_at": time_ns(state["StartedAt"]),
@@ -268,7 +270,7 @@ def changed_settings(body: Document, created: Document) -> Iterator[str]:
         for key, value in created[part].items():
             is_reference = key == "Links" or (key in _NAMESPACE_MODES and value.startswith("container:"))
             # Both engines add their default ulimits only in `docker inspect`.
-            has_own_limits = key == "Ulimits" and all(each in (value or ()) for each in requested.get(key) or ())
+            has_own_limits = key == "Ulimits" and all(item in (value or ()) for item in requested.get(key) or ())
             if is_reference or has_own_limits:
                 continue
             if key in requested and _significant(value) != _significant(requested[key]):
@@ -278,9 +280,9 @@ def changed_settings(body: Document, created: Document) -> Iterator[str]:
 def _significant(value: Any) -> Any:
     """Return a JSON value without empty parts, or None. The restart policy `no` is the same as none."""
     if isinstance(value, dict):
-        return {key: inner for key, each in value.items() if (inner := _significant(each))} or None
+        return {key: inner for key, member in value.items() if (inner := _significant(member))} or None
     if isinstance(value, list):
-        return [inner for each in value if (inner := _significant(each))] or None
+        return [inner for member in value if (inner := _significant(member))] or None
     return None if value == "no" else value or None
 
 

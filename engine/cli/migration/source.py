@@ -56,7 +56,7 @@ class DockerObjects:
         """Read the objects, also while Docker runs. Raises ConfigError."""
         try:
             found = await launcher.run(DESCRIBE_ROOT(**_fields(root)), trees=_trees(root))
-            default = (records.network_body(each) for each in found["networks"] if each["name"] == "bridge")
+            default = (records.network_body(network) for network in found["networks"] if network["name"] == "bridge")
             objects = records.objects_of(found, root.driver)
             parents = set(found["parents"].values())
             return cls(root, launcher, objects, next(default, {}), parents, found["contested_tags"], found["bridges"])
@@ -69,7 +69,7 @@ class DockerObjects:
         before = await _listed(docker)
         source = await cls.read(root, launcher)
         after = await _listed(docker)  # Clients may create and remove objects meanwhile.
-        found = {ObjectRef(each.kind, each.id) for each in source.objects}
+        found = {ObjectRef(docker_object.kind, docker_object.id) for docker_object in source.objects}
         found.update(map(ObjectRef.image, source.parents))
         if missing := [after[key] for key in (before.keys() & after.keys()) - found]:
             raise ConfigError(
@@ -81,19 +81,19 @@ class DockerObjects:
     @property
     def bridges(self) -> set[str]:
         """The bridges that are Docker's, and not the administrator's. At a restart, dockerd forgets that of docker0."""
-        unnamed = (f"br-{each.id[:12]}" for each in self.objects if each.kind is ObjectKind.NETWORK)
+        unnamed = (f"br-{network.id[:12]}" for network in self.objects if network.kind is ObjectKind.NETWORK)
         return {"docker0", *unnamed, *self.created_bridges}
 
     @property
     def volume_trees(self) -> list[Path]:
         """The `_data` of each plain volume, and the mount points inside."""
-        folders = [self.files_of(each) for each in self.objects if each.is_plain_volume]
+        folders = [self.files_of(volume) for volume in self.objects if volume.is_plain_volume]
         return [*folders, *(inner for folder in folders for inner in trees.mounts_below(folder))]
 
     @property
     def folders(self) -> list[Path]:
         """The data root, and the paths in it that may lead to Docker's data in other places."""
-        volumes = [self.files_of(each) for each in self.objects if each.is_plain_volume]
+        volumes = [self.files_of(volume) for volume in self.objects if volume.is_plain_volume]
         top = [self.root.path / name for name in _DIRECTORIES]
         return [self.root.path, *top, *self.volume_trees, *(data.parent for data in volumes)]
 

@@ -120,7 +120,7 @@ class CopyBack:
 
 def check_separate(due: Iterable[CopyBack]) -> None:
     """Raise ConfigError if one copy would overwrite another."""
-    for inner, outer in Mounts().overlapping(each.data for each in due):
+    for inner, outer in Mounts().overlapping(volume.data for volume in due):
         raise ConfigError(
             f"{inner} shares its files with {outer}, and both volumes have changed in Ishmael. Put a new folder in the "
             "place of one of these links or mounts, and merge the files afterwards"

@@ -37,7 +37,7 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, o
             "DependsOn": {other: need.get("condition", "") for other, need in service.get("depends_on", {}).items()},
             "SharesWith": [
                 *_namespace_owners(service).values(),
-                *(each.partition(":")[0] for each in service.get("volumes_from", ())),
+                *(source.partition(":")[0] for source in service.get("volumes_from", ())),
             ],
             "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
             **_pulls(service, built),

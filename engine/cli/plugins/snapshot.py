@@ -98,8 +98,8 @@ def _exported(client: Client, project: str, reference: str | None) -> Iterator[t
     try:
         yield "/snapshots/export", {"project": project, "name": (reference or temporary[0]).rpartition("@")[2]}
     finally:
-        for each in temporary:
-            client.json("DELETE", *_route(each))
+        for snapshot in temporary:
+            client.json("DELETE", *_route(snapshot))
 
 
 def _import(client: Client, arguments: Namespace) -> None:
