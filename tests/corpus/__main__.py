@@ -129,7 +129,9 @@ def main() -> int:
     found = ", ".join(f"{count} {kind}" for kind, count in Counter(case.kind for case in cases).items())
     print(f"\nFound in {len({case.repository for case in cases})} repositories: {found}")
     missing = coverage.missing(covering())
-    (arguments.results / "not-covered.txt").write_text("".join(f"{' + '.join(each)}\n" for each in sorted(missing)))
+    (arguments.results / "not-covered.txt").write_text(
+        "".join(f"{' + '.join(features)}\n" for features in sorted(missing))
+    )
     print(f"Covered: {len(coverage.wanted) - len(missing)} of {len(coverage.wanted)} options and pairs")
     for option, count in Counter(option for result in results.values() for option in result.docker.left_out).items():
         print(f"Left out of {count} cases: {option}")

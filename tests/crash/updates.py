@@ -121,8 +121,14 @@ class Shop:
         """Return the first such event behind a position of the log."""
 
         def find() -> Any:
-            events = (each for each in events_of(self.engine) if each.position > after and isinstance(each.event, kind))
-            return next((each for each in events if all(getattr(each.event, k) == v for k, v in fields.items())), None)
+            events = (
+                record
+                for record in events_of(self.engine)
+                if record.position > after and isinstance(record.event, kind)
+            )
+            return next(
+                (record for record in events if all(getattr(record.event, k) == v for k, v in fields.items())), None
+            )
 
         return self.engine.wait_for(find, WAIT_S)
 

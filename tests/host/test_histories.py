@@ -25,18 +25,20 @@ def of_the_host(host: SystemdHost) -> Observation:
     """Return the addresses and routes of Docker's bridges, and the published ports that answer the neighbour."""
     listed = json.loads(host.run("ip -j -4 address show type bridge").stdout)
     addresses = {
-        link["ifname"]: [f"{each['local']}/{each['prefixlen']}" for each in link["addr_info"]]
+        link["ifname"]: [f"{address['local']}/{address['prefixlen']}" for address in link["addr_info"]]
         for link in listed
         if link
     }
-    routes = sorted(f"{each['dst']} {each['dev']}" for each in json.loads(host.run("ip -j route").stdout))
+    routes = sorted(f"{route['dst']} {route['dev']}" for route in json.loads(host.run("ip -j route").stdout))
     curl = ["nsenter", f"--net=/run/netns/{host.name}-far", "curl", "-s", "--noproxy", "*", "-m", "5"]
     pages = {
         str(port): subprocess.run([*curl, f"192.0.2.2:{port}"], capture_output=True, text=True, check=False).stdout
         for port in (WEB_PORT, BLOCKED_PORT)
     }
-    bridges = {name: each for name, each in addresses.items() if not "".join(each).startswith("10.213.")}
-    return {"host": {"bridges": bridges, "routes": [each for each in routes if "10.213." not in each], "pages": pages}}
+    bridges = {name: of_link for name, of_link in addresses.items() if not "".join(of_link).startswith("10.213.")}
+    return {
+        "host": {"bridges": bridges, "routes": [route for route in routes if "10.213." not in route], "pages": pages}
+    }
 
 
 def interrupt(host: SystemdHost, step: str, chance: random.Random) -> str:

@@ -109,7 +109,10 @@ def test_following_each_refusal_loses_nothing_in_either_direction(layout: str) -
         placement = f"stat -Lc %d {PLACED}/_data; realpath {PLACED}/_data"
         placed_before = host.out(placement)
         former = re.findall(r"its former files are in (\S+)", host.out("ishmaeld migrate-back --force"))
-        assert (host.out(placement), [host.out(f"cat {each}/table") for each in former]) == (placed_before, ["rows"])
+        assert (host.out(placement), [host.out(f"cat {folder}/table") for folder in former]) == (
+            placed_before,
+            ["rows"],
+        )
         tables = "docker exec store cat /lun/table /placed/table"
         assert host.out(tables).split() == 2 * ["rows", "newer"]
 

@@ -485,7 +485,7 @@ async def running_engine(
                 volume_reactor.run,
             ):
                 await nursery.start(run, position)
-            await engine.until(lambda: all(each.status is not NetworkStatus.CREATING for each in views.networks))
+            await engine.until(lambda: all(network.status is not NetworkStatus.CREATING for network in views.networks))
             async with served(register) as engine.served:
                 yield engine
             nursery.cancel_scope.cancel()

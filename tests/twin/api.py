@@ -306,13 +306,15 @@ class ApiMachine(RequestMachine):
     def commit(self, name: str, image: str | None, changes: str | None) -> None:
         """Commit a container, and compare whether that has added a layer."""
         responses = self.change("commit", "POST", "/commit", container=name, repo=image, changes=changes, comment="why")
-        if all(each["status"] < 400 for each in responses):
+        if all(response["status"] < 400 for response in responses):
             daemons = (self.twins.docker, self.twins.ishmael)
-            ids = {daemon: each["body"]["Id"] for daemon, each in zip(daemons, responses, strict=True)}
+            ids = {daemon: response["body"]["Id"] for daemon, response in zip(daemons, responses, strict=True)}
 
             def observe(daemon: Daemon) -> dict[str, Any]:
                 images = (daemon.json(f"/containers/{name}/json")["Image"], ids[daemon])
-                before, after = (len(daemon.json(f"/images/{each}/json")["RootFS"]["Layers"]) for each in images)
+                before, after = (
+                    len(daemon.json(f"/images/{image_id}/json")["RootFS"]["Layers"]) for image_id in images
+                )
                 return {"added layers": after - before, "has changes": bool(daemon.json(f"/containers/{name}/changes"))}
 
             self.twins.compare("commit", *self.twins.both(observe))
@@ -337,8 +339,8 @@ class ApiMachine(RequestMachine):
         """Load busybox with one more layer. Like docker-squash, the archive may leave out the lowest layers."""
         archive = image_of(busybox_layer(), ARCHIVE).docker_archive(f"{image}:latest", left_out=left_out)
         responses = self.exchange("POST", "/images/load", archive, quiet=True)
-        self.twins.compare("load.loaded", *("Loaded image" in str(each["body"]) for each in responses))
-        self.twins.compare("load.separators", *(each.get("separators") for each in responses))
+        self.twins.compare("load.loaded", *("Loaded image" in str(response["body"]) for response in responses))
+        self.twins.compare("load.separators", *(response.get("separators") for response in responses))
         self.compare_states()
 
     @step(image=one_of(*requests.IMAGES, REMOTE), force=FLAG)
@@ -390,8 +392,8 @@ class ApiMachine(RequestMachine):
         if kind == "networks":  # Those of stopped containers are compared apart, so that they excuse no others.
             used = self._networks_of_containers()
             responses = self.exchange("POST", "/networks/prune", filters=_filters(filters))
-            if all(each["status"] == 200 for each in responses):
-                pruned = [set(each["body"]["NetworksDeleted"] or ()) for each in responses]
+            if all(response["status"] == 200 for response in responses):
+                pruned = [set(response["body"]["NetworksDeleted"] or ()) for response in responses]
                 self.twins.compare("prune_networks.unused", *(sorted(names - used) for names in pruned))
                 self.twins.compare("prune_networks.of stopped containers", *(sorted(names & used) for names in pruned))
             self.compare("prune_networks", *responses)

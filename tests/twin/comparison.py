@@ -59,13 +59,15 @@ class RequestMachine(TwinMachine):
 
     def compare(self, topic: str, *responses: dict[str, Any]) -> None:
         """Compare two responses. Status and message of an error are one value, so that a match can name both."""
-        failures = sum(each["status"] >= 400 for each in responses)
+        failures = sum(response["status"] >= 400 for response in responses)
         if not failures:
             self.twins.compare(topic, *responses)
             return
-        bodies = [each["body"] if each["status"] >= 400 else "" for each in responses]
+        bodies = [response["body"] if response["status"] >= 400 else "" for response in responses]
         messages = [body["message"] if isinstance(body, dict) else body and repr(body) for body in bodies]
-        lines = [f"{each['status']} {message}".strip() for each, message in zip(responses, messages, strict=True)]
+        lines = [
+            f"{response['status']} {message}".strip() for response, message in zip(responses, messages, strict=True)
+        ]
         aspect = "status" if failures == 1 else "error_status" if messages[0] == messages[1] else "error"
         self.twins.compare(f"{topic}.{aspect}", *lines)
 
@@ -101,7 +103,9 @@ class RequestMachine(TwinMachine):
         docker, ishmael = self._inventories = self.twins.both(self._inventory)
         lost = {name: docker[name] for name in docker.keys() & ishmael_before.keys() - ishmael.keys()}
         self.twins.compare(f"kept.{OBJECTS}", lost, {})
-        if all(each["status"] >= 400 for each in responses):  # dockerd leaves the new volumes of a refused create.
+        if all(
+            response["status"] >= 400 for response in responses
+        ):  # dockerd leaves the new volumes of a refused create.
             for name in docker.keys() - docker_before.keys() - ishmael.keys():
                 self.response(self.twins.docker, "DELETE", f"/volumes/{name.removeprefix('volume ')}")
                 del docker[name]
@@ -166,7 +170,9 @@ class RequestMachine(TwinMachine):
         ]
         actions = [f"{message['Type']} {message['Action'].partition(':')[0]}" for message in messages]
         by_action: dict[str, Any] = {
-            action: unordered([each for each, its in zip(messages, actions, strict=True) if its == action], daemon)
+            action: unordered(
+                [message for message, its in zip(messages, actions, strict=True) if its == action], daemon
+            )
             for action in actions
         }
         containers = {message["Actor"]["ID"] for message in messages if message["Type"] == "container"}

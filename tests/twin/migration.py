@@ -70,30 +70,32 @@ def observe(daemon: Daemon, version: str, root: Path = Path("/")) -> Observation
     def get(path: str) -> Any:
         return response(daemon, "GET", f"/v{version}{path}")["body"]
 
-    containers = {each["Name"][1:]: each for each in (get(f"/containers/{i}/json") for i in _container_ids(daemon))}
-    volumes = {each["Name"]: each for each in get("/volumes")["Volumes"] or ()}
-    networks = {each["Name"]: get(f"/networks/{each['Id']}") for each in get("/networks")}
-    images = {_image_name(each): each for each in (get(f"/images/{row['Id']}/json") for row in get("/images/json"))}
+    containers = {
+        container["Name"][1:]: container for container in (get(f"/containers/{i}/json") for i in _container_ids(daemon))
+    }
+    volumes = {volume["Name"]: volume for volume in get("/volumes")["Volumes"] or ()}
+    networks = {network["Name"]: get(f"/networks/{network['Id']}") for network in get("/networks")}
+    images = {_image_name(image): image for image in (get(f"/images/{row['Id']}/json") for row in get("/images/json"))}
     state = {
-        "containers": {name: _container(each, daemon) for name, each in containers.items()},
-        "networks": {name: _network(each) for name, each in networks.items()},
-        "volumes": {name: each | {"CreatedAt": _time(each["CreatedAt"])} for name, each in volumes.items()},
+        "containers": {name: _container(container, daemon) for name, container in containers.items()},
+        "networks": {name: _network(network) for name, network in networks.items()},
+        "volumes": {name: volume | {"CreatedAt": _time(volume["CreatedAt"])} for name, volume in volumes.items()},
     }
     # An id stands for its container, and the data root for itself, in whichever engine.
     text = json.dumps(state).replace(f'"{get("/info")["DockerRootDir"]}/volumes/', '"<volumes>/')
-    for name, each in containers.items():
-        text = text.replace(f"container:{each['Id']}", f"container:<{name}>")
+    for name, container in containers.items():
+        text = text.replace(f"container:{container['Id']}", f"container:<{name}>")
     state = json.loads(text)
-    for name, each in containers.items():
-        _keep_bind_sources(state["containers"][name], each)
+    for name, container in containers.items():
+        _keep_bind_sources(state["containers"][name], container)
     return {
         "state": state,
-        "images": {name: {key: _sorted(each.get(key)) for key in _IMAGE_KEYS} for name, each in images.items()},
+        "images": {name: {key: _sorted(image.get(key)) for key in _IMAGE_KEYS} for name, image in images.items()},
         "logs": {name: get(f"/containers/{name}/logs?stdout=1&stderr=1&timestamps=1") for name in containers},
         "files": {
-            "containers": {name: _container_files(daemon, each) for name, each in containers.items()},
+            "containers": {name: _container_files(daemon, container) for name, container in containers.items()},
             "volumes": {
-                name: _volume_files(daemon, root, each) for name, each in volumes.items() if not each["Options"]
+                name: _volume_files(daemon, root, volume) for name, volume in volumes.items() if not volume["Options"]
             },
         },
     }
@@ -237,7 +239,7 @@ def unnamed_differences(
             _AFTER_A_RESTART,
         ]
         matches = []
-    restarted = {name for name, each in before["state"]["containers"].items() if each["State"]["Running"]}
+    restarted = {name for name, container in before["state"]["containers"].items() if container["State"]["Running"]}
     return [
         difference
         for difference in _differences(before, after, restarted)

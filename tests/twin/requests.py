@@ -220,7 +220,7 @@ def _filtered(filters_by_kind: dict[str, dict[str, list[str]]]) -> st.SearchStra
     """Draw a kind of object, and filters for it. A comma separates the values of one filter."""
     return st.one_of(
         st.tuples(
-            st.just(kind), some_of({key: [each.split(",") for each in values] for key, values in filters.items()}, 2)
+            st.just(kind), some_of({key: [value.split(",") for value in values] for key, values in filters.items()}, 2)
         )
         for kind, filters in filters_by_kind.items()
     )

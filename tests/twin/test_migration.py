@@ -112,7 +112,7 @@ def a_reader_that_drops_an_object_is_noticed(docker: Dockerd, engine: Engine) ->
     for kind, name in (("container", "failed"), ("volume", "pages"), ("network", "auto"), ("image", "job:latest")):
 
         def incomplete(root: dict[str, object], driver: str, name: str = name) -> list[records.DockerObject]:
-            return [each for each in complete(root, driver) if each.name.rpartition("/")[2] != name]
+            return [entry for entry in complete(root, driver) if entry.name.rpartition("/")[2] != name]
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(records, "objects_of", incomplete)
@@ -178,7 +178,7 @@ def import_and_judge(store: str, seed: int | None) -> None:
             line for line in checked.stdout.splitlines() if not line.startswith(("container backup binds", *bound))
         ]
         failed = [line.partition(": failed")[0] for line in done.stdout.splitlines() if ": failed" in line]
-        assert (checked.returncode, problems) == (1, [f"{each} was not imported" for each in failed]), checked.stderr
+        assert (checked.returncode, problems) == (1, [f"{name} was not imported" for name in failed]), checked.stderr
 
         assert (engine.out("wait", "failed"), "code 3 in Docker" in engine.replay("why", "failed").stdout) == (
             "3",

@@ -172,7 +172,7 @@ class SpellingMachine(TwinMachine):
         if docker["status"] == ishmael["status"] < 400:
             self.twins.compare(topic, docker, ishmael)
         elif docker["status"] != ishmael["status"] and not (docker["status"] == 500 and 400 <= ishmael["status"] < 500):
-            statuses = (each.get("message") or str(each["status"]) for each in (docker, ishmael))
+            statuses = (response.get("message") or str(response["status"]) for response in (docker, ishmael))
             self.twins.compare(f"{topic}.status", *statuses)
 
     def _objects(self, daemon: Daemon) -> dict[str, str]:
@@ -378,7 +378,7 @@ def test_every_spelling(swarms: Twins) -> None:
     if swarms.peer_version < CURRENT_VERSION:
         pytest.skip("these spellings need a current dockerd on PATH")
     machine = SpellingMachine(swarms)
-    steps = [each for each in all_steps(machine) if re.search(ONLY, repr(each))]
+    steps = [step for step in all_steps(machine) if re.search(ONLY, repr(step))]
     random.Random(SEED).shuffle(steps)
     run_steps(machine, steps[: sample_size(len(steps))])
     print(f"\nISHMAEL_SEED={SEED}: {swarms.counts['requests']} of {len(steps)} spellings")

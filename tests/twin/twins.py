@@ -124,7 +124,9 @@ class Twins:
         """
         found = list(self._differences(topic, docker, ishmael))
         unlisted = []
-        for difference in [each for each in found if each.is_loss] or found:  # No divergence may hide a loss.
+        for difference in [
+            candidate for candidate in found if candidate.is_loss
+        ] or found:  # No divergence may hide a loss.
             matches = [match for match in self._matches if match.covers(difference, self.history)]
             if not matches:
                 unlisted.append(difference)
@@ -177,9 +179,9 @@ class Twins:
 
         for kind in ("services", "secrets", "configs"):
             status, body = daemon.request("GET", f"/{kind}")
-            for each in json.loads(body) if status == 200 else ():
-                if each["Spec"]["Name"] not in but:
-                    daemon.request("DELETE", f"/{kind}/{each['ID']}")
+            for row in json.loads(body) if status == 200 else ():
+                if row["Spec"]["Name"] not in but:
+                    daemon.request("DELETE", f"/{kind}/{row['ID']}")
         daemon.wait_for(remove_containers)
         for network in daemon.json("/networks"):
             if network["Name"] not in (*BUILT_IN_NETWORKS, *but):

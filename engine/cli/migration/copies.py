@@ -63,30 +63,30 @@ async def of_images(root: DockerRoot, docker: httpx.AsyncClient, data_root: Path
     return [Copy("images", store, data_root / name, size_bytes) for name in (DataFolder.LAYERS, DataFolder.CONTENT)]
 
 
-async def of_object(source: DockerObjects, each: DockerObject, data_root: Path) -> list[Copy]:
+async def of_object(source: DockerObjects, docker_object: DockerObject, data_root: Path) -> list[Copy]:
     """Open and measure the trees of a volume or a container. Raises one of FAILURES."""
-    if not each.is_plain_volume and each.kind is not ObjectKind.CONTAINER:
+    if not docker_object.is_plain_volume and docker_object.kind is not ObjectKind.CONTAINER:
         return []
-    tree = source.files_of(each)
+    tree = source.files_of(docker_object)
     if not is_directory(tree):
         raise ValueError(f"{real_path(tree)} is missing, or is not a folder")
     size_bytes, inodes = await trees.measure(source.launcher, tree)
-    if each.is_plain_volume:
-        target = data_root / DataFolder.VOLUMES / each.name
-        inner = [Copy(f"a mount, counted in {each.ref}", path, target, 0) for path in trees.mounts_below(tree)]
-        return [Copy(str(each.ref), tree, target, size_bytes, inodes), *inner]
+    if docker_object.is_plain_volume:
+        target = data_root / DataFolder.VOLUMES / docker_object.name
+        inner = [Copy(f"a mount, counted in {docker_object.ref}", path, target, 0) for path in trees.mounts_below(tree)]
+        return [Copy(str(docker_object.ref), tree, target, size_bytes, inodes), *inner]
     log_bytes = 0
-    for log in source.root.logs(each.id):
+    for log in source.root.logs(docker_object.id):
         with contextlib.suppress(FileNotFoundError):  # It was rotated meanwhile.
             log_bytes += log.lstat().st_size
-    logs = source.root.path / "containers" / each.id
-    remains = source.remains_of_image(each)
+    logs = source.root.path / "containers" / docker_object.id
+    remains = source.remains_of_image(docker_object)
     image_bytes = sum([(await trees.measure(source.launcher, layer))[0] for layer in remains])
     image_folders = (DataFolder.LAYERS, DataFolder.CONTENT) if remains else ()
     return [
-        *(Copy(f"image of {each.name}", remains[0], data_root / name, image_bytes) for name in image_folders),
-        Copy(f"files of {each.name}", tree, data_root / DataFolder.ROOTFS, size_bytes, inodes),
-        Copy(f"logs of {each.name}", logs, data_root / DataFolder.CONTAINERS, log_bytes),
+        *(Copy(f"image of {docker_object.name}", remains[0], data_root / name, image_bytes) for name in image_folders),
+        Copy(f"files of {docker_object.name}", tree, data_root / DataFolder.ROOTFS, size_bytes, inodes),
+        Copy(f"logs of {docker_object.name}", logs, data_root / DataFolder.CONTAINERS, log_bytes),
     ]
 
 

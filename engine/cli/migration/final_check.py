@@ -77,21 +77,28 @@ async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list
 
 
 async def _problem_of(
-    each: DockerObject, source: DockerObjects, status: ImportStatus, ishmael: httpx.AsyncClient, config: DaemonConfig
+    docker_object: DockerObject,
+    source: DockerObjects,
+    status: ImportStatus,
+    ishmael: httpx.AsyncClient,
+    config: DaemonConfig,
 ) -> str | None:
-    if each.kind is ObjectKind.IMAGE and await inspect(ishmael, ObjectRef.image(each.id)):
+    if docker_object.kind is ObjectKind.IMAGE and await inspect(ishmael, ObjectRef.image(docker_object.id)):
         return None  # The log has its digest, whichever way it came.
-    version = status.imported_version(each.ref)
-    if version is None and await inspect(ishmael, each.ref):
-        return f"{each.ref} was not imported, as far as the log says: Ishmael's may only have the same name"
+    version = status.imported_version(docker_object.ref)
+    if version is None and await inspect(ishmael, docker_object.ref):
+        return f"{docker_object.ref} was not imported, as far as the log says: Ishmael's may only have the same name"
     if version is None:
-        return f"{each.ref} was not imported"
-    if each.is_plain_volume:
-        return await _change_of_volume(each, version, source, ishmael)
-    if version and version != await source.version(each):
-        return f"{each.ref} has changed in Docker's data root since it was imported"
-    if each.volume_plugin and not conflicts.shares_plugin(each.volume_plugin, config):
-        return f"{each.ref} was not copied, and the plugin {each.volume_plugin} may keep it in Docker's data root"
+        return f"{docker_object.ref} was not imported"
+    if docker_object.is_plain_volume:
+        return await _change_of_volume(docker_object, version, source, ishmael)
+    if version and version != await source.version(docker_object):
+        return f"{docker_object.ref} has changed in Docker's data root since it was imported"
+    if docker_object.volume_plugin and not conflicts.shares_plugin(docker_object.volume_plugin, config):
+        return (
+            f"{docker_object.ref} was not copied, and the plugin {docker_object.volume_plugin} may keep it in Docker's "
+            "data root"
+        )
     return None
 
 

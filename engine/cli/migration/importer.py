@@ -170,22 +170,22 @@ class Importer:
             if is_dockers and docker_object.ref not in self.failed:
                 await self._record(docker_object, version, command)
 
-    async def _version(self, each: DockerObject) -> str:
+    async def _version(self, docker_object: DockerObject) -> str:
         try:
-            return await self.source.version(each)
+            return await self.source.version(docker_object)
         except FAILURES:  # Its import reports the cause.
             return ""
 
-    async def _record(self, each: DockerObject, version: str, command: str) -> None:
+    async def _record(self, docker_object: DockerObject, version: str, command: str) -> None:
         fingerprints = {}
-        if each.is_plain_volume:
-            data = Path((await inspect(self._client, each.ref))["Mountpoint"])
-            fingerprints[each.name] = await trees.fingerprint(self.source.launcher, data)
-        imported = {str(each.ref): version}
+        if docker_object.is_plain_volume:
+            data = Path((await inspect(self._client, docker_object.ref))["Mountpoint"])
+            fingerprints[docker_object.name] = await trees.fingerprint(self.source.launcher, data)
+        imported = {str(docker_object.ref): version}
         done = ReportImport(unfinished=command, released=tuple(imported), imported=imported, fingerprints=fingerprints)
         await report(self._client, done)
 
-    async def add(self, each: DockerObject) -> str:
+    async def add(self, docker_object: DockerObject) -> str:
         """Import an object, and return the outcome for people. A failure is also added to `failed`."""
         steps = {
             ObjectKind.IMAGE: self._image,
@@ -194,17 +194,19 @@ class Importer:
             ObjectKind.CONTAINER: self._container,
         }
         try:
-            if missing := [ref for ref in each.needs if ref in self.failed]:
+            if missing := [ref for ref in docker_object.needs if ref in self.failed]:
                 raise ValueError(f"it needs {missing[0]}")
-            if self._is_dry_run and (_needs_plugin(each) or self._untried.intersection(each.needs)):
-                self._untried.add(each.ref)
-                self.warnings.append(f"{each.ref} was not tried, because it needs a plugin, which Ishmael must have")
+            if self._is_dry_run and (_needs_plugin(docker_object) or self._untried.intersection(docker_object.needs)):
+                self._untried.add(docker_object.ref)
+                self.warnings.append(
+                    f"{docker_object.ref} was not tried, because it needs a plugin, which Ishmael must have"
+                )
                 return ""
-            outcome = await steps[each.kind](each)
-            if not self._is_dry_run and not await inspect(self._client, each.ref):
+            outcome = await steps[docker_object.kind](docker_object)
+            if not self._is_dry_run and not await inspect(self._client, docker_object.ref):
                 raise ValueError("the engine does not have it after its import")
         except FAILURES as error:
-            self.failed[each.ref] = str(error)
+            self.failed[docker_object.ref] = str(error)
             return f"failed: {error}"
         return outcome
 
@@ -377,13 +379,13 @@ class Importer:
             libc.syncfs(target)
 
 
-def _needs_plugin(each: DockerObject) -> bool:
-    record = each.record
-    if each.kind is ObjectKind.NETWORK:
+def _needs_plugin(docker_object: DockerObject) -> bool:
+    record = docker_object.record
+    if docker_object.kind is ObjectKind.NETWORK:
         return record["networkType"] not in DOCKERS or record["ipamType"] not in ("", DEFAULT_IPAM)
-    if each.kind is ObjectKind.CONTAINER:
+    if docker_object.kind is ObjectKind.CONTAINER:
         return "Error" not in record and record["HostConfig"]["LogConfig"]["Type"] not in (*DRIVERS, "none")
-    return bool(each.volume_plugin)
+    return bool(docker_object.volume_plugin)
 
 
 def _bridge_settings(network: Document) -> dict[str, str]:

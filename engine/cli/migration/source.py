@@ -97,15 +97,21 @@ class DockerObjects:
         top = [self.root.path / name for name in _DIRECTORIES]
         return [self.root.path, *top, *self.volume_trees, *(data.parent for data in volumes)]
 
-    def was_removed(self, each: DockerObject) -> bool:
+    def was_removed(self, docker_object: DockerObject) -> bool:
         """Return whether this is a container that Docker has removed since, as a script may ask for after its exit."""
-        return each.kind is ObjectKind.CONTAINER and not has_entry(self.root.path / "containers" / each.id)
+        return docker_object.kind is ObjectKind.CONTAINER and not has_entry(
+            self.root.path / "containers" / docker_object.id
+        )
 
-    def files_of(self, each: DockerObject) -> Path:
+    def files_of(self, docker_object: DockerObject) -> Path:
         """Return the tree of a plain volume, or a container's read-write layer. Raises ValueError."""
-        if "Error" in each.record:
-            raise ValueError(each.record["Error"])
-        path = self.root.volume_data(each.name) if each.is_plain_volume else Path(each.record["UpperDir"])
+        if "Error" in docker_object.record:
+            raise ValueError(docker_object.record["Error"])
+        path = (
+            self.root.volume_data(docker_object.name)
+            if docker_object.is_plain_volume
+            else Path(docker_object.record["UpperDir"])
+        )
         return self._checked(path)
 
     def remains_of_image(self, container: DockerObject) -> list[Path]:
@@ -117,15 +123,19 @@ class DockerObjects:
             raise ValueError(f"{path} is not a folder in Docker's data root")
         return path
 
-    async def version(self, each: DockerObject) -> str:
+    async def version(self, docker_object: DockerObject) -> str:
         """Return a text that changes if an object is replaced, started or written to; "" if it is unknown."""
-        if each.is_plain_volume:
-            return await trees.fingerprint(self.launcher, self.files_of(each))
-        if "State" in each.record:
+        if docker_object.is_plain_volume:
+            return await trees.fingerprint(self.launcher, self.files_of(docker_object))
+        if "State" in docker_object.record:
             # `docker cp` writes without a start.
-            files = "" if "Error" in each.record else await trees.fingerprint(self.launcher, self.files_of(each))
-            return f"{each.id} {each.record['State']['StartedAt']} {files}"
-        return each.id
+            files = (
+                ""
+                if "Error" in docker_object.record
+                else await trees.fingerprint(self.launcher, self.files_of(docker_object))
+            )
+            return f"{docker_object.id} {docker_object.record['State']['StartedAt']} {files}"
+        return docker_object.id
 
     @contextlib.asynccontextmanager
     async def image_archive(

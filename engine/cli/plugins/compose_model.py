@@ -87,7 +87,7 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
 
 def external_names(model: Mapping[str, Any], kind: str) -> list[str]:
     """Return the names of the `networks` or `volumes` that Compose expects to exist."""
-    return [_unescaped(each["name"]) for each in model.get(kind, {}).values() if each.get("external")]
+    return [_unescaped(settings["name"]) for settings in model.get(kind, {}).values() if settings.get("external")]
 
 
 def _built_images(model: Mapping[str, Any]) -> set[str]:

@@ -99,7 +99,9 @@ class ProjectSnapshots:
             digests = self._store.views.images.names_of(state.image_id).digests
             images[service_name(state.config.labels) or state.name] = min(digests, default=state.image_id)
         terms = terms._replace(
-            project=ProjectData(name=inventory.project, sources=tuple(each.name for each in sources), images=images),
+            project=ProjectData(
+                name=inventory.project, sources=tuple(source.name for source in sources), images=images
+            ),
             left_out={source.name: inventory.mounts.left_out_of(source.name) for source in sources},
             has_any_size=True,
         )
@@ -107,7 +109,9 @@ class ProjectSnapshots:
 
     def unused_volumes(self, inventory: Inventory) -> list[str]:
         """Return the project's volumes that none of its services mounts."""
-        own = (each.name for each in self._store.views.volumes if each.labels.get(PROJECT_LABEL) == inventory.project)
+        own = (
+            volume.name for volume in self._store.views.volumes if volume.labels.get(PROJECT_LABEL) == inventory.project
+        )
         return [name for name in own if name not in inventory.mounts.volumes]
 
     def warnings(self, inventory: Inventory) -> Iterator[str]:

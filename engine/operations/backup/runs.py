@@ -199,8 +199,12 @@ class BackupRuns:
 
     async def _remove_snapshots(self, project: str, cause: Cause) -> None:
         ready = self._store.views.snapshots.all_ready()
-        of_backups = (each for each in ready if each.name.startswith(_PREFIX) and each.spec.keep_for_ns == KEEP_NS)
-        if own := [each for each in of_backups if each.spec.project and each.spec.project.name == project]:
+        of_backups = (
+            snapshot for snapshot in ready if snapshot.name.startswith(_PREFIX) and snapshot.spec.keep_for_ns == KEEP_NS
+        )
+        if own := [
+            snapshot for snapshot in of_backups if snapshot.spec.project and snapshot.spec.project.name == project
+        ]:
             await self._snapshots.remove(own, cause)
 
     async def _take(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> str:
@@ -274,7 +278,9 @@ class BackupRuns:
         for data in sorted({mount.data for mount in mounts.all}, key=lambda data: data.name):
             paths = [mount.path for mount in mounts.of(data)]
             is_left_out = data in mounts.excluded and mounts.can_write(data)
-            if is_left_out and (set(paths).intersection(excluded) or any(is_within(data, each) for each in on_host)):
+            if is_left_out and (
+                set(paths).intersection(excluded) or any(is_within(data, host_path) for host_path in on_host)
+            ):
                 sources.excluded[data.name] = paths
                 continue
             kind = await self._kind_of(data)

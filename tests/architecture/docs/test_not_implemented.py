@@ -14,15 +14,17 @@ HELPERS = {"not_implemented", "_not_implemented", "unsupported", "UnsupportedErr
 
 def is_refusal(node: ast.AST) -> bool:
     """Whether this makes a 501. A call with `*arguments` only passes on one that another process has made."""
-    if not isinstance(node, ast.Call) or any(isinstance(each, ast.Starred) for each in node.args):
+    if not isinstance(node, ast.Call) or any(isinstance(argument, ast.Starred) for argument in node.args):
         return False
     arguments = (*node.args, *(keyword.value for keyword in node.keywords))
-    has_reason = any(isinstance(each, ast.Attribute) and each.attr == "NOT_IMPLEMENTED" for each in arguments)
+    has_reason = any(
+        isinstance(argument, ast.Attribute) and argument.attr == "NOT_IMPLEMENTED" for argument in arguments
+    )
     return has_reason or (isinstance(node.func, ast.Name) and node.func.id in HELPERS)
 
 
 def texts_in(node: ast.AST) -> str:
-    return " ".join(str(each.value) for each in ast.walk(node) if isinstance(each, ast.Constant))
+    return " ".join(str(child.value) for child in ast.walk(node) if isinstance(child, ast.Constant))
 
 
 def refusals() -> Iterator[tuple[str, str]]:
@@ -30,8 +32,8 @@ def refusals() -> Iterator[tuple[str, str]]:
     for path in sorted((ROOT / "engine").rglob("*.py")):
         source = path.read_text()
         tree = ast.parse(source if "NOT_IMPLEMENTED" in source or any(f"{name}(" in source for name in HELPERS) else "")
-        tree.body = [each for each in tree.body if getattr(each, "name", "") not in HELPERS]
-        functions = (each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
+        tree.body = [statement for statement in tree.body if getattr(statement, "name", "") not in HELPERS]
+        functions = (child for child in ast.walk(tree) if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef))
         for function in (function for function in functions if function.name not in HELPERS):
             for call in filter(is_refusal, ast.walk(function)):
                 text = texts_in(call)

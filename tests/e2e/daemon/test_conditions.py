@@ -128,7 +128,7 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
         examined = doctor(host)
         assert examined.returncode == 1
         # The disk's remedy gets another first sentence as soon as the engine has measured what takes the space.
-        remedies = {kind: each["Remedy"].rpartition("`du -x`. ")[2] for kind, each in raised.items()}
+        remedies = {kind: condition["Remedy"].rpartition("`du -x`. ")[2] for kind, condition in raised.items()}
         for text in ("\n".join(host.json("/info")["Warnings"]), examined.stdout, host.replay("why").stdout):
             assert [kind for kind, remedy in remedies.items() if remedy not in text] == []
         assert raised["share"]["Subject"] == str(share.path)

@@ -304,7 +304,7 @@ def test_a_volume_with_a_relative_path_keeps_its_files(move: Move) -> None:
     move.run("import-docker")
     assert [move.engine.out("start", "-a", name) for name in ("anonymous", "covered")] == 2 * ["run\nrun"]
     for name, path in (("anonymous", "data"), ("covered", "/data")):
-        assert [each["Destination"] for each in move.engine.json(f"/containers/{name}/json")["Mounts"]] == [path]
+        assert [mount["Destination"] for mount in move.engine.json(f"/containers/{name}/json")["Mounts"]] == [path]
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,7 @@ def test_two_engines_leave_each_other_alone(engine: Engine, second: Engine) -> N
         member.cli("network", "create", "own")
         serve(member, f"default{number}", 8080 + number)
         serve(member, f"own{number}", 8090 + number, "--network", "own")
-    repairs_before = {each: len(mended(each)) for each in (engine, second)}
+    repairs_before = {daemon: len(mended(daemon)) for daemon in (engine, second)}
     for member in islice(cycle((engine, second)), sample_size(2, long=3)):
         for end in (member.stop, member.kill):
             end()

@@ -65,7 +65,7 @@ def test_reads_names_and_ports_work_while_changes_wait_for_a_frozen_data_root() 
                 for path in READS:
                     assert engine.request("GET", path)[0] == 200, path
                 status, body = engine.request("GET", "/health")
-                return status == 503 and "writes" in {each["Kind"] for each in json.loads(body)["Conditions"]}
+                return status == 503 and "writes" in {condition["Kind"] for condition in json.loads(body)["Conditions"]}
 
             engine.wait_for(is_reported)
             assert "ishmael_healthy 0" in fetch(engine, "http://127.0.0.1:9323/metrics")

@@ -197,7 +197,9 @@ def test_public_allows_every_name_but_only_addresses_of_the_internet(engine: Eng
     remote = [*private, *(f"64:ff9b::{address}" for address in private), "fd09::9", "2002:a09:909::1", "64:ff9b:1::9"]
     allowed = [PUBLIC, PUBLIC6, f"64:ff9b::{PUBLIC}", GOOD]
     targets = [*allowed, *remote, EVIL, f"::ffff:{EVIL}", METADATA, METADATA6, HOST_ADDRESS, box.gateway, box.gateway6]
-    with configured(engine, internet.namespace, *(f"address add {each} dev lo" for each in (*remote, allowed[2]))):
+    with configured(
+        engine, internet.namespace, *(f"address add {address} dev lo" for address in (*remote, allowed[2]))
+    ):
         assert [address for address in targets if free.reaches(address, 80)] == targets
         assert [address for address in targets if box.reaches(address, 80)] == allowed
     assert not box.reaches(GOOD, 443)
@@ -575,8 +577,10 @@ def test_constant_traffic_does_not_keep_an_address_of_a_saved_ruleset_open(engin
 def test_changed_rules_that_cannot_be_repaired_are_still_reported(engine: Engine) -> None:
     Box(engine, "box", "example.com:80")
     listed = json.loads(engine.in_namespace("nft", "--json", "list", "sets", "inet").stdout)["nftables"]
-    sets = (each["set"] for each in listed if "set" in each)
-    granted = next(each for each in sets if each["name"].startswith("granted_") and each["type"] == "ipv4_addr")
+    sets = (item["set"] for item in listed if "set" in item)
+    granted = next(
+        nft_set for nft_set in sets if nft_set["name"].startswith("granted_") and nft_set["type"] == "ipv4_addr"
+    )
     chain = f"inet {granted['table']} foreign"
     # The repair replaces this set, which the kernel refuses while another chain uses it.
     engine.in_namespace("nft", f"add chain {chain}; add rule {chain} ip daddr @{granted['name']} accept")

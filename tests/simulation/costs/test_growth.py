@@ -108,12 +108,12 @@ async def add_image(world: World, name: str) -> None:
     ids = [digest(f"{name * (index >= 4)} {index}".encode()) for index in range(8)]
     layers = tuple(
         ImageLayer(
-            chain_id=ChainID(each),
-            diff_id=DiffID(each),
-            blob=Descriptor(media_type="application/vnd.oci.image.layer.v1.tar", digest=Digest(each), size=1),
+            chain_id=ChainID(object_id),
+            diff_id=DiffID(object_id),
+            blob=Descriptor(media_type="application/vnd.oci.image.layer.v1.tar", digest=Digest(object_id), size=1),
             size=1,
         )
-        for each in ids
+        for object_id in ids
     )
     await world.lives.engine.store.log.execute(replace(add, layers=layers), *tag, cause=CAUSE)
 

@@ -304,7 +304,7 @@ class SimulatedProcessTable(Part):
         processes = filter(None, map(self.machine.processes.get, pids))
         now = trio.current_time()
         return frozenset(
-            port for each in processes for port, wait_s in each.ports.items() if now >= each.began + wait_s
+            port for process in processes for port, wait_s in process.ports.items() if now >= process.began + wait_s
         )
 
     async def file_in_use(self, pids: Sequence[int], folder: str) -> str:

@@ -50,7 +50,7 @@ def test_an_unreachable_manager_holds_new_events_back_until_it_is_upgraded(tmp_p
             await follower.manager.execute(new_event, cause=Cause(actor="test", correlation="test"))
         assert {recorded.event.PROTOCOL for recorded in events(leader)} == {1}
         assert (await conditions(leader))["version"].endswith("nodes run an older release: host3")
-        (version,) = (each for each in leader.engine.conditions.current() if each.kind == "version")
+        (version,) = (condition for condition in leader.engine.conditions.current() if condition.kind == "version")
         assert "let them leave and then" in version.remedy, "`docker node rm` refuses a node that is not down"
 
         swarm.heal()

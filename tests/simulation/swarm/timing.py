@@ -248,4 +248,6 @@ class TimingSimulation:
                     case TaskWanted(reason=reason) if reason.startswith(f"{ABOUT_NODE} is") and recorded.key in node_of:
                         self._outcome.wrong.append(f"{names[node_of[recorded.key]]} has lost a task: {reason}")
                     case NodeConditionsChanged(conditions=conditions):
-                        self._outcome.wrong += [each.cause for each in conditions if each.kind in ("data_path", "mtu")]
+                        self._outcome.wrong += [
+                            condition.cause for condition in conditions if condition.kind in ("data_path", "mtu")
+                        ]

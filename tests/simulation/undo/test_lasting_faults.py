@@ -120,7 +120,7 @@ async def check_end(world: World, fault: LastingFault) -> None:
     fault.verb = ""
     await trio.sleep(2 * RETRY_S_MAX + 5)
     await world.wait_until_settled()
-    assert "stuck" not in [each["Kind"] for each in (await world.ask("GET", "/health")).json["Conditions"]]
+    assert "stuck" not in [condition["Kind"] for condition in (await world.ask("GET", "/health")).json["Conditions"]]
     removals = [
         *(f"DELETE /containers/{state.name}?force=1" for state in store.views.containers),
         *(f"DELETE /volumes/{state.name}" for state in store.views.volumes),

@@ -134,7 +134,7 @@ class Shop(Compose):
         """Return the kind and the severity of each condition, such as `upgrade warning`."""
         await trio.sleep(6)
         conditions = (await self.world.ask("GET", "/health")).json["Conditions"]
-        return sorted(f"{each['Kind']} {each['Severity']}" for each in conditions)
+        return sorted(f"{condition['Kind']} {condition['Severity']}" for condition in conditions)
 
     # -- what happens to it --------------------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ async def damage(shop: Shop, source: str = VOLUME) -> None:
 async def errors(shop: Shop) -> list[dict[str, str]]:
     await trio.sleep(30)
     conditions = (await shop.world.ask("GET", "/health")).json["Conditions"]
-    return [each for each in conditions if each["Severity"] == "error"]
+    return [condition for condition in conditions if condition["Severity"] == "error"]
 
 
 def test_a_rollback_whose_restore_fails_returns_to_the_former_state(tell: Any) -> None:
@@ -67,7 +67,7 @@ def test_a_folder_whose_restore_failed_is_left_alone_until_the_user_requests_a_r
         assert "could not be undone" in (await shop.roll_back(WITH_DATA)).output
         shop.data[FOLDER] = REPAIRED
         await shop.restart_engine(down_s=30 * DAY_S)
-        (condition,) = (each for each in await errors(shop) if each["Kind"] != "upgrade")
+        (condition,) = (condition for condition in await errors(shop) if condition["Kind"] != "upgrade")
         assert (condition["Kind"], condition["Subject"]) == ("restore", FOLDER)
         assert "operation not permitted" in condition["Cause"] and "docker snapshot restore" in condition["Remedy"]
         assert shop.data[FOLDER] == REPAIRED

@@ -107,7 +107,7 @@ def test_a_failure_that_is_left_in_place_is_an_error_until_it_is_over(tell: Any,
         else:
             result = await (shop.upgrade(GOOD) if remedy == "upgrade" else shop.roll_back("with-data=1"))
             assert result.exit_code == 0, result
-        assert not [each for each in await shop.conditions() if each.startswith("upgrade")]
+        assert not [condition for condition in await shop.conditions() if condition.startswith("upgrade")]
 
     tell(story)
 

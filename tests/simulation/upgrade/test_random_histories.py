@@ -130,7 +130,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
     is_good = random.random() < 0.5
     is_rollback = is_good and random.random() < 0.4
     new = release(random, old, is_good=is_good)
-    repaired = release(random, {name: replace(each, version=10) for name, each in old.items()}, is_good=True)
+    repaired = release(random, {name: replace(service, version=10) for name, service in old.items()}, is_good=True)
     changes_network = random.random() < 0.2
     slow_share = random.choice((0.0, 0.0, 0.1))
     source = old["db"].written[0]

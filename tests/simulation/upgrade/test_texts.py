@@ -118,7 +118,7 @@ def test_a_refused_text_is_dropped_and_is_a_condition_until_another_is_accepted(
         await phone.raise_condition("disk", then_s=70)
         phone.status = 200
         await trio.sleep(70)
-        assert ([each.kind for each in phone.conditions()], phone.texts) == (["webhook"], [])
+        assert ([condition.kind for condition in phone.conditions()], phone.texts) == (["webhook"], [])
         await phone.clear("disk", then_s=1)
         assert (list(phone.conditions()), len(phone.texts)) == ([], 1)
 

@@ -77,7 +77,7 @@ class Server:
     def conditions(self) -> dict[str, str]:
         """Return the cause of each condition `backup`, by its project."""
         conditions = json.loads(self.engine.request("GET", "/health")[1])["Conditions"]
-        return {each["Subject"]: each["Cause"] for each in conditions if each["Kind"] == "backup"}
+        return {condition["Subject"]: condition["Cause"] for condition in conditions if condition["Kind"] == "backup"}
 
     def slow_down(self, words: str) -> Path:
         """Let each restic with these words wait at its start while the returned file exists. It then has a line."""

@@ -39,7 +39,7 @@ class DataMachine(RequestMachine):
 
     def _change(self, topic: str, method: str, path: str, body: object = None, /, **query: object) -> None:
         responses = self.exchange(method, path, body, **query)
-        self.twins.compare(f"{topic}.status", *(each["status"] for each in responses))
+        self.twins.compare(f"{topic}.status", *(response["status"] for response in responses))
         self.twins.eventually_same(f"data.{OBJECTS}", self._inventory)
 
     @step(name=one_of("", "va"), options=one_of(None, None, {"type": "tmpfs", "device": "tmpfs"}))
@@ -74,7 +74,7 @@ class DataMachine(RequestMachine):
         named = {mount for mount in named if not mount.startswith("va:")}
         docker = self.twins.docker
         sources = [self.response(docker, "GET", f"/containers/{name}/json") for name in host["VolumesFrom"]]
-        inherited = [each["body"]["Mounts"] for each in sources if each["status"] == 200]
+        inherited = [response["body"]["Mounts"] for response in sources if response["status"] == 200]
         return any(f"{mount.get('Name')}:{path}" in named for mounts in inherited for path, mount in mounts.items())
 
     @step(age=AGE)

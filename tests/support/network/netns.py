@@ -261,7 +261,7 @@ def tracked_flows(family: int = socket.AF_INET) -> set[tuple[str, str, int]]:
     Many kernels, such as Ubuntu's, have no /proc/net/nf_conntrack.
     """
     with Conntrack(nfgen_family=family) as table:
-        return {(flow.saddr, flow.daddr, flow.dport) for flow in (each.tuple_orig for each in table.dump_entries())}
+        return {(flow.saddr, flow.daddr, flow.dport) for flow in (entry.tuple_orig for entry in table.dump_entries())}
 
 
 def link_names() -> list[str]:

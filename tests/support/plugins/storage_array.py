@@ -26,7 +26,7 @@ def answer(method: str, name: str, folder: Path) -> dict:
         case "/VolumeDriver.Get":
             return {"Volume": {"Name": name, "Mountpoint": str(path)}} if path.exists() else {"Err": "no such volume"}
         case "/VolumeDriver.List":
-            return {"Volumes": [{"Name": each.name, "Mountpoint": str(each)} for each in folder.iterdir()]}
+            return {"Volumes": [{"Name": volume.name, "Mountpoint": str(volume)} for volume in folder.iterdir()]}
         case "/VolumeDriver.Capabilities":
             return {"Capabilities": {"Scope": "local"}}
     return {}

@@ -126,7 +126,9 @@ class Site:
 
     def condition(self, kind: str) -> str:
         conditions = json.loads(self.engine.request("GET", "/health")[1])["Conditions"]
-        return "".join(f"{each['Cause']}. {each['Remedy']}" for each in conditions if each["Kind"] == kind)
+        return "".join(
+            f"{condition['Cause']}. {condition['Remedy']}" for condition in conditions if condition["Kind"] == kind
+        )
 
     def check_first_version(self) -> None:
         assert (self.inspect()["Id"], self.inspect()["State"]["Running"], self.rows) == (self.first_id, True, {"order"})

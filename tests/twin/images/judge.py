@@ -241,7 +241,9 @@ class Judge:
         """Whether dockerd shows an image of an index, and also that none of its manifests is available."""
         if platform not in name.images or not self._catalog.entries(name.document):
             return False
-        return name.images[platform].partition("/")[0] not in (each.partition(".")[0] for each in name.manifests)
+        return name.images[platform].partition("/")[0] not in (
+            manifest.partition(".")[0] for manifest in name.manifests
+        )
 
     def _names_changed_by(self, command: Command, before: Mapping[str, Name]) -> Collection[str]:
         """Return the names that a command may give or remove."""
@@ -361,7 +363,11 @@ class Judge:
         client = self._ishmael
         rows = client.rows()
         if nameless := {row["Id"] for row in rows if not row["RepoTags"] and not row["RepoDigests"]}:
-            images = {f"{name} {each}": client.inspect(name, each) for name in self._ishmaels for each in PLATFORMS}
+            images = {
+                f"{name} {platform}": client.inspect(name, platform)
+                for name in self._ishmaels
+                for platform in PLATFORMS
+            }
             listed = [place for place, image in images.items() if image and image["Id"] in nameless]
             self._twins.compare("images.nameless", {OBJECTS: {"platforms": []}}, {OBJECTS: {"platforms": listed}})
         digests = {(name.removeprefix(f"{ADDRESS}/"), row["Id"]) for row in rows for name in row["RepoDigests"] or ()}

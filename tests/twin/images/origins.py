@@ -45,7 +45,9 @@ class Origins:
             case Remove() if command.platform:
                 document = self._documents[command.name]
                 image = self._catalog.manifests(document, command.platform)[0].partition(".")[0]
-                removed = {each for each in self._catalog.manifests(document) if each.partition(".")[0] == image}
+                removed = {
+                    manifest for manifest in self._catalog.manifests(document) if manifest.partition(".")[0] == image
+                }
                 self._removed = {command.name: removed}
                 earlier[command.name] = earlier.get(command.name, set()) | removed
         self._documents = {name: state.document for name, state in names.items()}

@@ -281,7 +281,7 @@ def test_an_image_comes_after_its_nearest_imported_ancestor_and_keeps_it_as_pare
     images = {"child": ["app:1"], "used": [], "base": ["base:1"]}
     parents = {"child": "step", "step": "used", "used": "base"}
     found = records.objects_of({"images": images, "parents": parents, "volumes": [], "networks": [], "containers": []})
-    assert [(each.record["Id"], each.record["Parent"]) for each in found] == [
+    assert [(docker_object.record["Id"], docker_object.record["Parent"]) for docker_object in found] == [
         ("base", ""),
         ("used", ""),
         ("child", "used"),
@@ -294,8 +294,11 @@ def test_a_name_in_both_stores_goes_only_to_the_container_that_docker_lists(driv
     namesakes = [web | {"ID": OLD, "Driver": "overlay2"}, web | {"ID": NEW, "Driver": "overlayfs"}]
     root = {"images": {}, "parents": {}, "volumes": [], "networks": [], "containers": namesakes}
     found = records.objects_of(root, driver)
-    assert [each.id for each in found if each.name == "web"] == owners
-    assert {each.name for each in found if "several" in each.record.get("Error", "")} == {OLD, NEW} - {*owners}
+    assert [docker_object.id for docker_object in found if docker_object.name == "web"] == owners
+    assert {docker_object.name for docker_object in found if "several" in docker_object.record.get("Error", "")} == {
+        OLD,
+        NEW,
+    } - {*owners}
 
 
 @pytest.mark.parametrize(("driver", "owners"), [("overlayfs", [NEW]), ("overlay2", [OLD]), ("", [])])
@@ -733,7 +736,7 @@ def test_a_container_comes_after_the_younger_one_that_it_links_to() -> None:
     web["HostConfig"] = {"NetworkMode": "default", "Links": ["db:sql"]}
     db = common | {"ID": NEW, "Name": "/db", "Created": "2021-01-01T00:00:00Z"}
     root = {"images": {}, "parents": {}, "volumes": [], "networks": [], "containers": [web, db]}
-    assert [each.name for each in records.objects_of(root)] == ["db", "web"]
+    assert [docker_object.name for docker_object in records.objects_of(root)] == ["db", "web"]
 
 
 async def test_a_further_migration_frees_a_volume_from_a_container_that_docker_has_removed(tmp_path: Path) -> None:

@@ -429,7 +429,7 @@ def test_a_rollback_whose_task_fails_too_is_paused(model: ModelSwarm) -> None:
     model.deploy(replicas=2)
     model.deploy(0.1, replicas=2, image="bad", UpdateConfig={"FailureAction": "rollback"})
     assert model.web.update.state.value == "rollback_started"
-    task = max(model.live(), key=lambda each: each.revision)
+    task = max(model.live(), key=lambda live_task: live_task.revision)
     model.execute(ReportTask(task_id=task.id, at=model.now, node_id=task.node_id, seen=Observation(phase=Phase.FAILED)))
     model.wait()
     assert model.web.update.state.value == "rollback_paused"

@@ -70,6 +70,6 @@ def test_an_update_sees_new_states_names_and_cycles() -> None:
 
 def test_a_removed_source_of_volumes_is_named_as_missing() -> None:
     app = replace(service(0, ()), host=HostConfig(volumes_from=("data:ro",)))
-    assert [(each.name, each.readiness) for each in DependencyGraph([app]).dependencies(app)] == [
+    assert [(dependency.name, dependency.readiness) for dependency in DependencyGraph([app]).dependencies(app)] == [
         ("data", Readiness.MISSING)
     ]

@@ -86,7 +86,7 @@ def in_project(project: str, name: str) -> KeptState:
 
 
 def chosen(records: list[KeptState], choice: Choice) -> list[str]:
-    return [str(each.removed) for each in select(removals_of(records), choice, CLI).records]
+    return [str(record.removed) for record in select(removals_of(records), choice, CLI).records]
 
 
 def test_the_name_of_a_project_and_of_its_container_is_ambiguous() -> None:

@@ -315,7 +315,7 @@ class Simulation:
         for manager in managers:
             assert manager.log.application.state(COUNTER, "all").total == total
             assert manager.totals.totals.get("all", 0) == total
-            events, of_first = (each.log.application.read(0, total) for each in (manager, managers[0]))
+            events, of_first = (member.log.application.read(0, total) for member in (manager, managers[0]))
             assert events == of_first, "the managers' events or their times differ"
             assert len(manager.log.node.configuration.voters) == size
 

@@ -53,7 +53,7 @@ def test_blame_names_the_requester_and_ignores_case() -> None:
 
 def test_two_people_with_the_same_trace_id_are_each_blamed_for_their_own_change() -> None:
     story = went({"cpu": 1}, {"cpu": 1, "memory": 5}, actors=("uid=7", "uid=8"))
-    assert [(each.path, each.actor) for each in blame(story)] == [("cpu", "uid=7"), ("memory", "uid=8")]
+    assert [(change.path, change.actor) for change in blame(story)] == [("cpu", "uid=7"), ("memory", "uid=8")]
 
 
 def test_blame_names_who_and_when(replay: Replay) -> None:

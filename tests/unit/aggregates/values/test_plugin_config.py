@@ -29,7 +29,7 @@ def test_the_user_is_asked_for_every_privilege_under_dockers_name() -> None:
         b"""{"Network": {"Type": "host"}, "IpcHost": true, "PidHost": true, "Mounts": [{"Source": "/etc"}],
         "Linux": {"Devices": [{"Path": "/dev/fuse"}], "AllowAllDevices": true, "Capabilities": ["CAP_SYS_ADMIN"]}}"""
     )
-    assert {each.name: each.value for each in privileges(config)} == {
+    assert {privilege.name: privilege.value for privilege in privileges(config)} == {
         "network": ("host",),
         "host ipc namespace": ("true",),
         "host pid namespace": ("true",),

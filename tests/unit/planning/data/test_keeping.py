@@ -91,8 +91,8 @@ def test_an_actor_names_a_user_and_a_program(actor: str, user: str, program: str
         (TERMS, container(host=HostConfig(auto_remove=True)), "containers with --rm are not kept"),
         (TERMS, container(labels={TASK_LABEL: "1"}), "tasks and other containers on a swarm's networks are not kept"),
         *(
-            (TERMS, container(networks=(each,)), "tasks and other containers on a swarm's networks are not kept")
-            for each in (NetworkAttachment(name="overlay"), NetworkAttachment(name="", network_id="id-overlay"))
+            (TERMS, container(networks=(attachment,)), "tasks and other containers on a swarm's networks are not kept")
+            for attachment in (NetworkAttachment(name="overlay"), NetworkAttachment(name="", network_id="id-overlay"))
         ),
     ],
 )
@@ -101,7 +101,10 @@ def test_a_container_is_kept_unless_something_else_manages_it(
 ) -> None:
     put(views, network(), network("overlay", of_swarm=True))
     commands = keeping.container(terms, state, views.networks)
-    found = [(each.lost, each.removed.key, each.removed.name, each.removed.container is None) for each in commands]
+    found = [
+        (command.lost, command.removed.key, command.removed.name, command.removed.container is None)
+        for command in commands
+    ]
     assert found == ([] if lost is None else [(lost, "id-app", "app", bool(lost))])
 
 
@@ -160,7 +163,7 @@ def test_a_volume_is_kept_with_its_settings(terms: keeping.Terms, options: dict[
     fields = distinct("driver", "options", "labels", "anonymous", "secrets") | {"mount_options": options}
     commands = keeping.volume(terms, volume(**fields))
     created = None if lost else VolumeCreated(at=5, **fields)
-    assert [(each.removed, each.lost) for each in commands] == [
+    assert [(command.removed, command.lost) for command in commands] == [
         (RemovedObject(kind=ObjectKind.VOLUME, key="data", name="data", volume=created), lost)
     ]
     assert keeping.folder_of(commands) == ("" if lost else "kept")

@@ -103,7 +103,7 @@ def test_a_layer_counts_for_the_newest_record_unless_an_image_has_it(views: View
 def test_only_enough_files_are_discarded(free: int, sizes: dict[str, int], expected: list[str], reason: str) -> None:
     discards = limits.over_space([DATA, NET, APP, BUILT, PULLED], sizes, UndoConfig(), DiskSpace(total=1000, free=free))
     assert ids(discards) == expected
-    assert all(reason in each.reason for each in discards)
+    assert all(reason in discard.reason for discard in discards)
 
 
 @pytest.mark.parametrize(("cache_bytes", "expected"), [(80, ["cache"]), (79, ["data", "cache"])])
@@ -165,7 +165,7 @@ def test_a_long_pause_ends_a_command(actor: str, trace: str, limit_ns: int) -> N
 
 
 def by(client: str, *records: KeptState) -> list[KeptState]:
-    return [replace(each, by=Cause(actor=f"uid=0 user=root exe=/{client}", correlation=client)) for each in records]
+    return [replace(record, by=Cause(actor=f"uid=0 user=root exe=/{client}", correlation=client)) for record in records]
 
 
 @pytest.mark.parametrize(

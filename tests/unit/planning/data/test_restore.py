@@ -123,7 +123,7 @@ def test_a_selection_has_what_its_containers_need(
     def selected() -> list[str]:
         selection = restore.selection_of(chosen, put(views, *chosen, *others))
         check_sentences(selection.notes, notes)
-        assert list(selection.lost) == [each for each in chosen if each not in selection.records and each.lost]
+        assert list(selection.lost) == [record for record in chosen if record not in selection.records and record.lost]
         return ids(selection.records)
 
     check(selected, expected)
@@ -324,7 +324,7 @@ def test_only_an_automatic_subnet_that_is_taken_is_moved(
     )
     selection = subnets.with_free_subnets(restore.Selection(records=tuple(records), notes=("earlier",)), space)
     networks = filter(None, (record.removed.network for record in selection.records))
-    assert [f"{pool.subnet} {pool.gateway}" for each in networks for pool in each.settings.pools] == pools
+    assert [f"{pool.subnet} {pool.gateway}" for network in networks for pool in network.settings.pools] == pools
     check_sentences(selection.notes, ["earlier", *[".0/24, because 10.0."] * moved])
 
 
@@ -356,7 +356,7 @@ def test_successors_are_the_objects_with_the_same_names_and_their_users(
     )
     found = successors.successors_of(records, views)
     names = {
-        field: [each if field == "tags" else getattr(each, "settings", each).name for each in value]
+        field: [item if field == "tags" else getattr(item, "settings", item).name for item in value]
         for field, value in asdict(found).items()
         if value
     }
@@ -374,7 +374,7 @@ def test_the_removal_of_successors_keeps_all_of_them(views: Views) -> None:
     rehearsal = rehearsal_of(views)
     rehearsal.execute(commands)
     after = rehearsal.views(views)
-    assert [(str(each.removed), each.removed.was_running) for each in after.kept.listed()] == [
+    assert [(str(record.removed), record.removed.was_running) for record in after.kept.listed()] == [
         ("container app", False),
         ("container user", True),
         ("network net", False),

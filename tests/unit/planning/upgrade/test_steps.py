@@ -143,7 +143,7 @@ def test_only_the_projects_own_unshared_networks_are_removed(views: Views) -> No
     networks = attached("own", "shared", "external")
     put(views, container("proxy", networks=attached("shared")), container("new", networks=networks))
     removals = steps.removals("project/shop", [member()], [member("new", networks=networks)], (), views)
-    assert [each.network_id for each in removals.networks] == ["id-own"]
+    assert [network.network_id for network in removals.networks] == ["id-own"]
 
 
 def test_a_container_restarts_with_the_owner_of_its_namespace(views: Views) -> None:

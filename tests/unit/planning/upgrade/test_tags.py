@@ -23,7 +23,7 @@ def test_a_tag_is_as_old_as_the_first_of_the_checks_that_have_all_seen_its_diges
     for now_ns, word in enumerate(checks.split()):
         answer = answer_of(word if len(word) == 1 else Problem(word), record.get("app"), now_ns)
         record = sightings_after({"app": answer}, record, {"app"}, ())
-    assert [(name, each.digest, each.since) for name, each in record.items()] == [("app", "a", since)]
+    assert [(name, seen.digest, seen.since) for name, seen in record.items()] == [("app", "a", since)]
 
 
 @pytest.mark.parametrize(
