@@ -99,6 +99,7 @@ nav:
       - reference/config.md
       - reference/upgrades.md
       - reference/undo.md
+      - reference/backups.md
       - reference/log-backups.md
       - reference/log-drivers.md
       - reference/diagnosis.md
