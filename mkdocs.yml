@@ -99,6 +99,7 @@ nav:
       - reference/config.md
       - reference/upgrades.md
       - reference/undo.md
+      - reference/snapshots.md
       - reference/backups.md
       - reference/log-backups.md
       - reference/log-drivers.md
@@ -117,8 +118,11 @@ nav:
       - reference/access.md
       - reference/rootless.md
       - reference/restarts.md
+      - reference/networking.md
       - reference/registries.md
+      - reference/disk-space.md
       - reference/other-disks.md
+      - reference/monitoring.md
       - reference/engine-upgrades.md
       - reference/builds.md
       - reference/swarm.md

@@ -55,7 +55,7 @@ class Backends:
         recent_health: Returns the last probes of a container, including those that changed nothing.
         builder: None in a read-only engine.
         plugins: None in a read-only engine.
-        conditions: Returns what is wrong now (docs/guides/monitor.md).
+        conditions: Returns what is wrong now (docs/reference/monitoring.md).
         undo_warnings: Returns sentences about volumes that a removal would not keep.
     """
 

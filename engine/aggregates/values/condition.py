@@ -1,4 +1,4 @@
-"""Something that is wrong with an engine, its host or its swarm. See docs/guides/monitor.md."""
+"""Something that is wrong with an engine, its host or its swarm. See docs/reference/monitoring.md."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     Its texts may quote an image or a container, so their control characters are escaped.
 
     Attributes:
-        kind: A word from the table in docs/guides/monitor.md.
+        kind: A word from the table in docs/reference/monitoring.md.
         subject: The path, container, plugin or node that it is about, or "".
         cause: What is wrong, as a sentence without its full stop.
         remedy: What to do, as full sentences.

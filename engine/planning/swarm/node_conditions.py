@@ -1,4 +1,4 @@
-"""The conditions of a node in the swarm's log (docs/guides/monitor.md). Pure."""
+"""The conditions of a node in the swarm's log (docs/reference/monitoring.md). Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The conditions of an engine (docs/guides/monitor.md), as failures for `replay why` and for the report."""
+"""The conditions of an engine (docs/reference/monitoring.md), as failures for `replay why` and for the report."""
 
 from __future__ import annotations
 

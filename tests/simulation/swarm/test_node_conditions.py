@@ -1,4 +1,4 @@
-"""What is wrong with a node that is ready reaches the managers (docs/guides/monitor.md, "In a swarm")."""
+"""What is wrong with a node that is ready reaches the managers (docs/reference/monitoring.md, "In a swarm")."""
 
 from __future__ import annotations
 

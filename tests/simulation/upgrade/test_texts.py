@@ -1,4 +1,4 @@
-"""Which conditions a webhook tells a person, and what it does when its receiver fails (docs/guides/monitor.md)."""
+"""Which conditions a webhook tells a person, and what it does if its receiver fails (docs/reference/monitoring.md)."""
 
 from __future__ import annotations
 

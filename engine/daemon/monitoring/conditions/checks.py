@@ -1,4 +1,4 @@
-"""The checks and probes of the host. Each returns the conditions of its kind that hold now (docs/guides/monitor.md)."""
+"""Checks and probes of the host. Each returns the current conditions of its kind (docs/reference/monitoring.md)."""
 
 from __future__ import annotations
 
