@@ -1,4 +1,4 @@
-"""The data of a whole Compose project: its snapshots, and one tar archive of them (docs/guides/snapshots.md).
+"""The data of a whole Compose project: its snapshots, and one tar archive of them (docs/reference/snapshots.md).
 
 The archive has `project.json`, the directories `volumes/NAME` and `folders/NUMBER`, and last the empty file `end`. Tar
 has no other way to tell a complete archive from one that was cut off between two files.
