@@ -47,7 +47,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         output: The container's last lines of output.
         before: Changes shortly before the explained event.
         lately: `before` holds the object's most recent changes, and is headed "lately" instead of "shortly before".
-            This is set if the object still exists or runs.
+            A container has this only while it runs. Images, networks and volumes have it even after their removal.
         facts: Further lines, as pairs of name and value.
         steps: All related events, if they were requested.
     """

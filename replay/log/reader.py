@@ -1,6 +1,6 @@
 """Reads a log file without needing an engine, root privileges or encryption keys, and creates no files beside it.
 
-The log of a running engine is read with its write-ahead log. A copied file, or one in a read-only directory, is opened
+The log of a running engine is read with its write-ahead log. A file whose write-ahead log is missing or empty is opened
 as immutable. A copied pair of file and write-ahead log is read from a private copy.
 """
 

@@ -99,7 +99,7 @@ def following_data_root(point: MountPoint, host: HostConfig, data_root: str) -> 
     moby daemon/volumes_linux.go.
 
     Raises:
-        Rejected: INVALID if the user has asked for a private bind.
+        Rejected: INVALID if the user has asked for another propagation for such a bind, such as `rprivate`.
     """
     shorter, longer = sorted(path.rstrip("/") + "/" for path in (point.source, data_root))
     if point.type != "bind" or point.propagation in ("rslave", "rshared") or not longer.startswith(shorter):

@@ -50,7 +50,7 @@ class ExecClient(Protocol):
         ...
 
     def abandon(self) -> None:
-        """Give up the connection without ending it, because the supervisor's copier now serves it and will end it."""
+        """Give up the connection without ending it, because the copier continues alone or has died (`StreamEnd`)."""
         ...
 
 

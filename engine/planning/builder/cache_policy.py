@@ -111,7 +111,7 @@ def terms_of(filters: Iterable[tuple[str, str]]) -> str:
 def with_dry_run(prune: Prune) -> Prune:
     """Remove the term `dry-run==true` from the filters, and set `Prune.dry_run` if it was there.
 
-    Any other spelling of the term stays in the filters, where `matcher` refuses it.
+    `dry-run=="true"` counts too. Any other spelling of the term stays in the filters, where `matcher` refuses it.
     """
     split = [text.split(",") for text in prune.filters]
     if not any(term in _DRY_RUN for terms in split for term in terms):

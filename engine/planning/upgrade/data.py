@@ -118,7 +118,7 @@ class ProjectMounts:
         return any(mount.service in self._services for mount in self.of(data))
 
     def covered(self, ignored: Collection[Data]) -> list[Data]:
-        """Return the volumes and folders that get a snapshot: all writable ones, except those in `ignored`.
+        """Return the volumes and folders that get a snapshot: the writable ones that are not excluded or `ignored`.
 
         `ignored` has the binds that are not data, such as sockets. A folder inside another returned folder is omitted,
         because it is saved with that one, unless an excluded folder lies between the two.

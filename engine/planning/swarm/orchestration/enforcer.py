@@ -130,7 +130,10 @@ def is_lost(draft: Draft, node: NodeState | None) -> bool:
 
 
 def end_unattended(draft: Draft) -> None:
-    """Mark tasks as ended that should stop, but have no node that could report it: none at all, or a lost one."""
+    """Mark tasks as ended that should stop, but have no node that could report it: none at all, or a lost one.
+
+    On a lost node, that happens only after `ORPHANED_NS`, unless the task is to be removed.
+    """
     for task in draft.limited(draft.tasks):
         if task.is_wanted or task.has_ended:
             continue
