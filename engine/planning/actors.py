@@ -1,6 +1,7 @@
-"""Parses the actor of a request (`Cause.actor`): its user, its client program, and the command that it is part of.
+"""Parses the actor of a request (`Cause.actor`), a text that says who sent it. Pure.
 
-Pure.
+The actor tells the user and the client program. It also helps to group the requests of one command line, such as the
+many removals of one `docker compose down`.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ def program_of(actor: str) -> str:
 
 
 def client_of(actor: str) -> Actor:
-    """Return the actor in a form that is equal for all connections of one remote command.
+    """Parse the sender of a request (`actor`), without the details that change from one connection to the next.
 
-    It drops the source port of a TCP client. With `ssh://` it also drops the process id, because the SSH server starts
-    a new process for each connection.
+    All requests of one remote `docker` command then give equal results. The source port of a TCP client is dropped.
+    With `ssh://` the process id is dropped too, because the SSH server starts a new process for each connection.
     """
     who = parse_actor(actor)
     return replace(who, port="", pid=None if who.parent in SSH_SERVERS else who.pid)

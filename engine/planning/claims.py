@@ -128,7 +128,11 @@ class Claims:
         return not any(self.of(key, STOPPED_BY[deleter]))
 
     def guard(self, deleter: Deleter, *keys: ObjectKey) -> Callable[[], None]:
-        """Return a `check` for `EventLog.execute`, which raises Rejected(CONFLICT) unless the objects may go."""
+        """Return a function that raises Rejected(CONFLICT) if `deleter` is not allowed to delete one of these objects.
+
+        Pass it as `check` to `EventLog.execute`. It then runs at the commit, and notices if an object has come into use
+        since it was chosen for deletion.
+        """
 
         def check() -> None:
             for kind, key in keys:
@@ -150,13 +154,20 @@ class Claims:
         ]
 
     def expirable(self, now_ns: int) -> list[KeptState]:
-        """Return the records to which undo's limits on age and number apply, oldest first."""
+        """Return the undo records that may be discarded for being too old or too many, oldest first.
+
+        An undo record describes a removed object that `docker undo` lists.
+        """
         by_age = {record.kept_id for record in self.discardable(Deleter.UNDO_AGE)}
         records = self.discardable(Deleter.UNDO_NUMBER)
         return [record for record in records if record.until > now_ns or record.kept_id in by_age]
 
     def guard_records(self, deleter: Deleter, kept_ids: Collection[str]) -> Callable[[], None]:
-        """Like `guard`, but for undo records. A record that is no longer listed does not fail the check."""
+        """Return a function that raises Rejected(CONFLICT) if `deleter` is not allowed to discard these undo records.
+
+        Pass it as `check` to `EventLog.execute`, so that it runs at the commit. Records that `docker undo` no longer
+        lists are ignored.
+        """
 
         def check() -> None:
             allowed = {record.kept_id for record in self.discardable(deleter)}
@@ -180,9 +191,9 @@ class Claims:
 
     @contextmanager
     def holding(self, keys: Iterable[ObjectKey] = (), records: Collection[KeptState] = ()) -> Iterator[None]:
-        """Protect objects and undo records from deleters during the block.
+        """Protect objects and undo records from prunes and automatic cleanup while the `with` block runs.
 
-        For the record of a removed container, the objects that it needs to be restored count as in use too.
+        If a record describes a removed container, the objects needed to restore that container are protected too.
         """
         held_objects = Counter((*keys, *(key for record in records for key in _needed_by(record))))
         held_records = Counter(str(record.kept_id) for record in records)
@@ -255,7 +266,11 @@ class Claims:
 
 
 def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -> bool:
-    """Return whether a volume would be protected, as by `ishmael.keep`, after the containers `users` were removed."""
+    """Return whether a volume would be protected from removal once the containers `users` are gone.
+
+    The label `ishmael.keep` gives such protection. If a Compose service has it, its volumes stay protected after its
+    containers are removed.
+    """
     for user in users:
         volume = replace(volume, protected_by=released(volume, release_volume(user, volume.name)).protected_by)
     return volume.is_protected

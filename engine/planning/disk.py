@@ -87,7 +87,10 @@ def collectable_images(views: Views, claims: Claims, used_until_ns: int) -> list
 
 
 def images_of_build_cache(views: Views) -> list[ImageState]:
-    """Return the images without a name that builds have left: base images, those of failed steps, and replaced ones."""
+    """Return the unnamed images that builds have left behind.
+
+    These are base images that were pulled for `FROM`, images of failed steps, and images whose tag a later build took.
+    """
     return [
         state
         for state in views.images
@@ -102,7 +105,10 @@ def images_of_build_cache(views: Views) -> list[ImageState]:
 
 
 def counted_as_build_cache(views: Views) -> list[ImageState]:
-    """Return the images whose bytes are those of the build cache. One that a container uses counts as an image."""
+    """Return the images whose disk usage is reported as build cache instead of under images.
+
+    These are the unnamed images that builds have left behind, unless a container uses them.
+    """
     return [state for state in images_of_build_cache(views) if not views.containers.using_image(state.image_id)]
 
 
@@ -133,9 +139,10 @@ def holders_of_cached_images(
 def images_to_collect(
     views: Views, collectable: Sequence[ImageState], needed_bytes: int
 ) -> list[tuple[ImageState, int]]:
-    """Return the first images whose removal frees enough space.
+    """Return as many images from the start of `collectable` as must be deleted to free `needed_bytes`.
 
-    Each comes with the bytes that its removal frees once the earlier ones are gone.
+    Each image comes with the bytes that deleting it frees once the earlier ones are gone. At most IMAGES_MAX images are
+    returned, so they may free less than is needed.
     """
     candidates = collectable[:IMAGES_MAX]
     chosen = []
@@ -148,7 +155,10 @@ def images_to_collect(
 
 
 def protected_sizes(views: Views) -> dict[str, int]:
-    """Return the bytes of the snapshots and the removed objects that no limit deletes, by the project's name."""
+    """Return, for each Compose project, the bytes that are kept for `docker rollback` even if the disk is full.
+
+    They belong to snapshots, and to removed objects such as the images from before the last upgrade.
+    """
     records = targets.records_of(targets.protected_objects(views), views)
     sizes = sizes_of(views.kept.listed(), views.images)
     totals = {}

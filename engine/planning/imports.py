@@ -12,7 +12,7 @@ from engine.projections.views import Views
 
 
 class ImportStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The records of an import, and the present facts with which they are compared.
+    """The progress of an import from Docker, and the current facts that show what has changed here since.
 
     Attributes:
         runs: The number of starts of each container, by id.
@@ -40,7 +40,10 @@ class ImportStatus(msgspec.Struct, frozen=True, kw_only=True):
         return self.recorded.imported.get(str(ref))
 
     def was_started(self, container_id: str) -> bool:
-        """Return whether a container has been started since the import recorded its starts, or created it."""
+        """Return whether an imported container has been started in this engine since the import.
+
+        The import records how often each container had been started. Without such a record, any start counts.
+        """
         return self.runs.get(container_id) != self.recorded.runs.get(container_id, 0)
 
 

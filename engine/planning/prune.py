@@ -37,7 +37,10 @@ def children_first(images: Images) -> list[ImageState]:
 
 
 class ImagePrune:
-    """Prunes a copy of the images, step by step as `ImageRemovals.prune` does."""
+    """Simulates `docker image prune` for a dry run, on a copy of the images projection.
+
+    It takes the same steps as the real prune, `ImageRemovals.prune`.
+    """
 
     def __init__(self, claims: Claims) -> None:
         self._images = claims.images.copy()
@@ -45,7 +48,7 @@ class ImagePrune:
         self._plans = RemovalPlans(claims.assuming(images=self._images))
 
     def removals(self, matches: Callable[[ImageState], bool], *, only_dangling: bool) -> Iterator[Removal]:
-        """Yield each removal, after it has been applied to the copy."""
+        """Yield each removal that the prune would make, after applying it to the simulated list of images."""
         for listed in children_first(self._images):
             state = self._images.get(listed.image_id)
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
@@ -57,7 +60,7 @@ class ImagePrune:
                     yield from self._remove(self._plans.of(tag, force=False), prune=False)
 
     def unused_layers(self, state: ImageState) -> list[ChainID]:
-        """Return the layers of a deleted image that nothing in the copy uses, topmost first."""
+        """Return the layers of a deleted image that no remaining image or container would use, topmost first."""
         users = (self._images.layers, self._containers.layers)
         return [chain_id for chain_id in reversed(state.chain) if not any(chain_id in uses for uses in users)]
 

@@ -70,7 +70,10 @@ def no_snapshots_of(volume: VolumeState) -> str:
 
 
 def failure_of_restore(state: SnapshotState) -> tuple[str, str]:
-    """Return the cause and the remedy for a restore that has failed, without full stops."""
+    """Return two texts about a failed restore of a snapshot: what went wrong, and what the user can do.
+
+    Neither ends with a full stop.
+    """
     cause = f"the restore of {state.volume} is incomplete, so no container starts on it: {state.error}"
     again = f"Use `docker snapshot restore` with {state.spec.source} to try again"
     if not state.keep:
@@ -103,7 +106,7 @@ def normalized(path: str) -> str:
 
 
 def bound_folder(volume: VolumeState | None) -> str:
-    """Return the folder of a local volume that is a bind, or ""."""
+    """Return the host folder that a volume of the driver `local` bind-mounts (`o=bind`); "" for other volumes."""
     options = volume.local_options if volume is not None and volume.driver == LOCAL.name else {}
     return normalized(options["device"]) if is_bind(options) else ""
 
@@ -124,7 +127,7 @@ def resolved(data: Data, views: Views) -> Data:
 
 
 def source_of(point: MountPoint, views: Views) -> Data | None:
-    """Return the volume or the folder that has a mount's data."""
+    """Return the volume or host folder behind a container's mount; None for other mounts, such as a tmpfs."""
     if point.type == "bind":
         return Folder(normalized(point.source))
     return resolved(Volume(VolumeName(point.name)), views) if point.type == "volume" and point.name else None
@@ -149,9 +152,10 @@ def mounts_only_above(container: ContainerState, source: Data, views: Views) -> 
 
 
 def included_folders(container: ContainerState, views: Views) -> list[Folder]:
-    """Return the writable folders that a container's label `ishmael.snapshot` includes.
+    """Return the host folders that a snapshot of a container includes.
 
-    A folder may be a huge share, so the snapshot of a container has it only if the label names its path.
+    A folder may be a huge network share, so it is included only on request. The container must mount it writable, and
+    its label `ishmael.snapshot` must name the path of that mount.
     """
     labels = container.config.labels or {}
     paths = set(included_paths(labels)).difference(excluded_paths(labels))

@@ -65,9 +65,10 @@ def start(
     ephemeral: EphemeralRange,
     containers: Iterable[ContainerState],
 ) -> tuple[Command, ...]:
-    """Return a start or restart with everything that it allocates. Raises Rejected(NOT_FOUND) for a missing network.
+    """Return the commands that start or restart a container and allocate its addresses and published ports.
 
-    `containers` is iterated once for each network; see `allocate`.
+    `containers` is used to keep addresses stable (see `allocate`), and is iterated once for each network. Raises
+    Rejected(NOT_FOUND) for a missing network.
     """
     commands: list[Command] = []
     attachments: list[NetworkAttachment] = []
@@ -118,7 +119,10 @@ def add_gateway(
     ephemeral: EphemeralRange,
     containers: Iterable[ContainerState],
 ) -> tuple[Command, ...]:
-    """Put a starting container on the gateway network, which then carries its ports."""
+    """Return the commands that connect a starting container to the gateway network, and publish its ports there.
+
+    The gateway network is a bridge that gives containers on overlay networks a route to the outside.
+    """
     config = EndpointConfig(gw_priority=-1)
     attachment = NetworkAttachment(name=network.settings.name, network_id=network.network_id, config=config)
     return (
@@ -145,7 +149,10 @@ def by_precedence(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) ->
 
 
 def default_route_network(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
-    """Return the network that has a container's default route and published ports: the first that leads out."""
+    """Return the network that provides a container's default route and its published ports, or None.
+
+    It is the first network, in the order of `by_precedence`, that is neither internal nor an overlay.
+    """
     for network in by_precedence(networks):
         if not network.settings.internal and network.settings.driver != OVERLAY.name:
             return network
@@ -202,9 +209,10 @@ def other_ports(state: ContainerState, ephemeral: EphemeralRange, find_network: 
 def ports_on(
     state: ContainerState, network: NetworkState, current: Sequence[PublishedPort], ephemeral: EphemeralRange
 ) -> tuple[Command, ...]:
-    """Reserve the ports of a running container for another network, whose options may ask for other host addresses.
+    """Return the commands that move the published ports of a running container to another of its networks.
 
-    Returns nothing if the current ports suit that network, so that they keep their numbers.
+    That network's options may bind ports to other host addresses. If they do not, nothing is returned, so the ports
+    keep their numbers.
     """
     reserve = _reserve_ports(state, [(NetworkAttachment(name=""), network)], ephemeral)
     required = [(request.host_ip, request.routed) for request in reserve.requests]
@@ -295,7 +303,10 @@ def restore(container_id: ContainerID, created: ContainerCreated) -> tuple[Comma
 
 
 def removed(state: ContainerState, at: int, find_network: FindNetwork) -> tuple[Command, ...]:
-    """End a container: release its name, its volumes, its addresses, its ports and its range of ids."""
+    """Return the commands that finish the removal of a container.
+
+    They release its name, volumes, addresses and ports, and its own range of user ids if it has one.
+    """
     id_ranges = [ReleaseIdRange(container_id=state.container_id)] if has_own_range(state.host) else []
     volumes = [release_volume(state, name) for name in volume_names(state.mounts)]
     return (
@@ -308,7 +319,11 @@ def removed(state: ContainerState, at: int, find_network: FindNetwork) -> tuple[
 
 
 def release_volume(state: ContainerState, name: VolumeName) -> ReleaseVolume:
-    """End a container's use of a volume. If a Compose service has the label `ishmael.keep`, the volume stays."""
+    """Return the command that ends a container's use of a volume.
+
+    If the container belongs to a Compose service and has the label `ishmael.keep`, the volume stays protected from
+    removal afterwards.
+    """
     service = service_of(state.config.labels)
     protects = bool(service) and is_protected(state.config.labels)
     return ReleaseVolume(name=name, container_id=state.container_id, service=service, protects=protects)

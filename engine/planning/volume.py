@@ -49,11 +49,17 @@ def check_driver(
 def mount_options(
     driver: str, options: Mapping[str, str], drivers: Mapping[str, VolumeDriver]
 ) -> Mapping[str, str] | None:
-    """Return the options with which the driver local mounts a volume; None if the volume's own apply."""
+    """Translate a volume's options into options for the driver `local`, if its driver mounts volumes through that one.
+
+    Return None if the driver needs no translation, so that the volume's options apply unchanged.
+    """
     record = drivers.get(driver)
     return record.local_options(options) if record is not None and record.local_options is not None else None
 
 
 def host_paths(host: HostConfig) -> tuple[str, ...]:
-    """Return the sources of a container's `--mount` and `--device`, among which are its cluster volumes."""
+    """Return the source of each `--mount` and `--device` of a container.
+
+    A swarm task gets its cluster volumes in these two ways, so their paths on the host are in the result.
+    """
     return (*(mount.source for mount in host.mounts or ()), *(device.path_on_host for device in host.devices or ()))

@@ -64,7 +64,8 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
         reserved: The size that is always kept.
         max_used: The most that is kept.
         min_free: The disk space that should be free.
-        is_space_short: Less than `keep-free` is free. Less than `min_free` is a shortage too.
+        is_space_short: The disk is nearly full, so ignore `Record.kept_until`. It is also ignored if less than
+            `min_free` is free.
         dry_run: Only list the entries.
     """
 
@@ -121,9 +122,11 @@ def with_dry_run(prune: Prune) -> Prune:
 
 
 def default_policy(disk: DiskSpace, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ...]:
-    """Return the default rules, with the sizes in `bounds`, or else with shares of the disk.
+    """Return the default rules for the cleanup of the build cache.
 
-    Entries that are easy to recreate are removed after two days, others after sixty days, then by size.
+    The size limits come from `bounds`. If it sets none, they are percentages of the disk's size. Entries that are easy
+    to recreate, such as build contexts, can be removed after two unused days, and others after sixty. If the cache is
+    still too large, more recent entries are removed too.
     """
 
     def share(percent: int) -> int:

@@ -14,7 +14,7 @@ CLIENT, UPLOAD = "client-session", "upload-request"
 
 
 class BuildOutput(msgspec.Struct, frozen=True, rename="pascal"):
-    """An element of the parameter `outputs`."""
+    """One entry of the parameter `outputs` of `POST /build` (`docker build --output`): an exporter and its options."""
 
     type: str
     attrs: Mapping[str, str] | None = None
@@ -26,15 +26,15 @@ class ArchiveBuild(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         options: The options of the Dockerfile frontend (`build-arg:NAME`, `target`).
         names: The tags for the image.
-        network: A container's network mode.
-        pull: Ask the registry also for images that are here.
+        network: The network mode for `RUN` steps, such as `host`.
+        pull: Ask the registry for base images even if they exist locally.
         quiet: The client reads only the image's id.
         cache_from: Use only the cached steps of the images with these names; empty for all.
         credentials: The credentials, by registry.
         build_id: The id with which the client can cancel the build.
         remote: The URL of a git repository or a file with the context; "" if the context is the request's body; or
             CLIENT or UPLOAD.
-        is_buildkit: `version=2`. Only then `session` and `outputs` are set.
+        is_buildkit: The client asked for BuildKit (`version=2`). Only then `session` and `outputs` are set.
         session: The session in which the client serves files and secrets.
     """
 

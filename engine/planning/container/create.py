@@ -74,7 +74,10 @@ class LiveViews(Protocol):
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """A client's request for a container. `networking` has its networks besides that of the network mode."""
+    """A client's request to create a container.
+
+    `host.network_mode` names the container's first network, and `networking` can add further ones.
+    """
 
     config: ContainerConfig
     host: HostConfig
@@ -171,7 +174,10 @@ class ContainerPlanner:
         return Plan(command=command, env=config.env or (), warnings=(*warnings, *about_labels))
 
     def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
-        """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
+        """Run the checks of a new container that do not need its image. Raises Rejected.
+
+        Return the host configuration with the defaults filled in, and the warnings for the client.
+        """
         check_namespaces(request.config if request.origin is None else ContainerConfig(), request.host)
         if request.origin is None:
             host = self._with_defaults(with_confinement_of_service(request.host, request.config, self._find_container))

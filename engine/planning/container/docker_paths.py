@@ -1,4 +1,7 @@
-"""Warns of binds that expect Docker's data root, as those of log collectors do. Pure."""
+"""Warns about bind mounts of /var/lib/docker if this engine stores its data elsewhere. Pure.
+
+Log collectors, for example, mount that directory and expect the logs of containers in it.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Finds the containers in a backup of the log whose data was changed later by containers that it does not know.
+"""Finds containers that must not start automatically after the event log is restored from a backup. Pure.
 
-For example, the backup has a container of an old database version, and a newer container has since migrated its files.
-The old one must not start automatically after the restore. A replacement with another image counts as a writer even
-without a shared mount, because an application can migrate its database over the network. Pure.
+A container that was created after the backup may have changed their data. For example, the backup has a container of an
+old database version, and a newer container has since migrated the database's files.
+
+A replacement with another image counts as a writer even without a shared mount, because an application can migrate its
+database over the network.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ class Run(NamedTuple):
     """One run of a container, from a start to its exit.
 
     Attributes:
-        roles: See `ContainerState.roles`.
+        roles: The names by which a replacement of the container is recognised: its own name, and its Compose
+            replica, such as `shop/web/1`.
         written: The volumes and folders that it has mounted writable.
     """
 
@@ -33,7 +36,7 @@ class Run(NamedTuple):
 
 
 class RunHistory(Containers):
-    """Also remembers every run in the log, including those of removed containers.
+    """A projection of the containers that also remembers each of their runs, even after a container is removed.
 
     Attributes:
         runs: By container id and the number of the run.
@@ -52,10 +55,10 @@ class RunHistory(Containers):
 
 
 def overtaken(backup: Views, earlier: RunHistory, present: RunHistory) -> Iterator[tuple[ContainerState, list[str]]]:
-    """Yield each container of the backup whose data unknown containers may have changed, with the names of those.
+    """Yield each container in a backup of the event log whose data newer containers may have changed since.
 
-    A container that is still in the same run as in the backup is left out: it has been running alongside those writers,
-    and the restore does not interrupt it.
+    Each comes with the names of those newer containers. A container that has kept running since the backup is left out:
+    it has been running alongside them, and the restore does not interrupt it.
 
     Args:
         backup: The projections of the backup.

@@ -19,7 +19,11 @@ from engine.aggregates.values.network.ports import port_requests
 
 
 def label_warnings(config: ContainerConfig, host: HostConfig, mounts: Sequence[MountPoint] = ()) -> Iterator[str]:
-    """Yield the warnings for the client. `config` is merged with the image's, which may have the health check."""
+    """Yield a warning for each `ishmael.*` label of a new container that is unknown or would have no effect.
+
+    An example is a label that asks for a restart when unhealthy, on a container without a health check. `config` must
+    already be merged with the image's configuration, because the image may define the health check.
+    """
     labels = config.labels or {}
     yield from unknown_label_warnings(labels)
     if is_one_off(labels):  # It has the labels of its service, but not the ports.

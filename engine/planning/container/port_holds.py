@@ -1,4 +1,7 @@
-"""Decides which published ports of a container are held when it ends, and for how long. Pure."""
+"""Decides which published ports of a stopping container are held, and for how long. Pure.
+
+While a port is held, new connections to it wait for a restart or a replacement, instead of being refused.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,21 @@ from engine.lib.errors import Rejected
 
 
 def check_hold_label(labels: Mapping[str, str] | None, config: DaemonConfig) -> tuple[str, ...]:
-    """Return the warnings about the label of a new container. Raises Rejected(INVALID) for an invalid value."""
+    """Check the label `ishmael.hold-ports` of a new container. Raises Rejected(INVALID) for an invalid value.
+
+    Return a warning if the label is set although this engine cannot hold ports, for example because it is rootless.
+    """
     if labelled_hold_s(labels, config.hold_ports_timeout_s) and not config.can_hold_ports:
         return (f"The label {HOLD_LABEL} has no effect, because the engine is rootless or runs without iptables.",)
     return ()
 
 
 def hold_before_signal(state: ContainerState, config: DaemonConfig, now_ns: int) -> ReportPortsHeld | None:
-    """Return the hold that precedes a stop or kill signal, at which most servers close their listening sockets."""
+    """Return the command to hold a container's published ports before it gets a stop or kill signal, or None.
+
+    New connections to a held port wait instead of being refused. The hold must begin before the signal, because most
+    servers close their listening sockets as soon as they get it.
+    """
     return _hold(state, config, HoldReason.STOPPING, since_ns=now_ns, now_ns=now_ns)
 
 
@@ -31,6 +41,8 @@ def hold_at_exit(
     state: ContainerState, config: DaemonConfig, now_ns: int, *, exit_code: int, exited_at: int
 ) -> ReportPortsHeld | None:
     """Return the command to hold a container's published ports after its exit; None if no hold is needed.
+
+    New connections to a held port wait instead of being refused.
 
     Ports are held if the container was stopped on request, because a replacement may take them over, or if its restart
     policy restarts it and it is not in a crash loop. The duration counts from the exit, so recording the exit late, or

@@ -27,17 +27,17 @@ class Rewrite(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def digest_line(text: str) -> str:
-    """Return the content of DIGEST_FILE for a generated text."""
+    """Return the SHA-256 of a generated resolv.conf, as the line that is stored in DIGEST_FILE to detect edits."""
     return f"sha256:{hashlib.sha256(text.encode(errors='surrogateescape')).hexdigest()}\n"
 
 
 def plan_rewrite(current: str, digests: str, wanted: str) -> Rewrite | None:
-    """Return what to do about a file, or None if the engine has generated the wanted text already.
+    """Plan the rewrite of a container's resolv.conf; None if the engine has generated the wanted text already.
 
     Args:
         current: The content of the container's file.
-        digests: The content of DIGEST_FILE. It is "" if an earlier version has started the container. Then an edit
-            cannot be ruled out.
+        digests: The content of DIGEST_FILE. It is "" if an older engine version has started the container. Then an
+            edit cannot be ruled out.
         wanted: The text that a start would write now.
     """
     if digests == digest_line(wanted) or (not digests and current == wanted):

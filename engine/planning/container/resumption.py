@@ -1,4 +1,8 @@
-"""Decides what a replacement of the supervisor does to each container, and when it must wait. Pure."""
+"""Decides what happens to each container when the supervisor process is replaced. Pure.
+
+Running containers are stopped for that, and most are started again afterwards. The replacement must wait for jobs that
+cannot safely be repeated.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class Fate(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 def is_resumable(state: ContainerState) -> bool:
-    """Return whether the engine starts a container again after it has stopped it for a new supervisor."""
+    """Return whether a container is started again after it was stopped in order to replace the supervisor process."""
     return not _why_not_resumable(state)
 
 
@@ -60,7 +64,10 @@ def _why_not_resumable(state: ContainerState) -> str:
 
 
 def fates(containers: Sequence[ContainerState]) -> list[Fate]:
-    """Return the fate of each container that runs or is about to, with dependencies before their dependents."""
+    """Return what a replacement of the supervisor process would do to each container that runs or is about to.
+
+    Each container comes after its dependencies.
+    """
     found: dict[ContainerID, Fate] = {}
     for state in DependencyGraph(containers).in_start_order(state for state in containers if not is_stopped(state)):
         reason = _why_not_resumable(state)
@@ -73,7 +80,11 @@ def fates(containers: Sequence[ContainerState]) -> list[Fate]:
 
 
 def unfinished_jobs(containers: Sequence[ContainerState]) -> Iterator[ContainerState]:
-    """Yield the hooks and awaited jobs of Compose that run. They may be migrating data, and must not be repeated."""
+    """Yield the running containers that do one-time work for Compose.
+
+    These are hooks, and services that another service waits for with `service_completed_successfully`. They may be
+    migrating data, so they must not be interrupted and run again.
+    """
     awaited = {
         f"{project_of(state.config.labels)}/{service}"
         for state in containers

@@ -69,7 +69,7 @@ class DependencyGraph:
 
     Args:
         states: All containers of the host.
-        upcoming: The containers that the engine's start will start or restart, although their states do not say so yet.
+        upcoming: The containers that the booting engine is about to start or restart. Their states do not show it yet.
     """
 
     def __init__(self, states: Iterable[ContainerState], upcoming: Container[str] = ()) -> None:

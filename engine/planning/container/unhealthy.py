@@ -44,7 +44,10 @@ def needs_restart(state: ContainerState, default: str) -> bool:
 
 
 def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:
-    """Plan the restart of a container that `needs_restart`."""
+    """Plan when to restart an unhealthy container, or name the failing dependencies that block the restart.
+
+    Call it only if `needs_restart` is true for the container.
+    """
     declared = graph.dependencies(state)
     required = (dependency for dependency in declared if dependency.need is Need.RUNNING)
     if missing := tuple(dependency for dependency in required if dependency.readiness is Readiness.MISSING):

@@ -33,10 +33,10 @@ def change_names(
     deletions: Sequence[RemoveImage] = (),
     built: Collection[str] = (),
 ) -> Iterator[Command]:
-    """Yield the commands that set and remove names, and then delete images with their manifests and indexes.
+    """Yield the commands that set and remove image names, and then delete images with their manifests and indexes.
 
-    An image that loses its last name but is not deleted remembers the index or manifest of that name; see
-    `keep_target`.
+    An image can lose all its names without being deleted. It then keeps a link to the index or manifest through which
+    it was named (`keep_target`).
 
     Args:
         images: The current projection.
@@ -76,9 +76,10 @@ def change_names(
 
 
 def keep_target(images: Images, image_id: ImageID, target: Target) -> Iterator[Command]:
-    """Yield the command with which an image that has no name keeps its link to an index or manifest (`target`).
+    """Yield the command that links an unnamed image to its index or manifest (`target`).
 
-    The image's own id is recorded as a name for the target. Nothing is yielded if that link exists already.
+    Normally a tag provides that link. Here the image's own id is recorded as a name for the target instead. Nothing is
+    yielded if the link exists already.
     """
     if images.kept_target(image_id).digest != target.digest:
         yield SetImageName(name=image_id, target=replace(target, image_id=image_id, is_pinned=True))

@@ -26,7 +26,10 @@ def pull_reference(image: str, tag: str) -> tuple[Reference, bool]:
 
 
 def push_reference(image: str, tag: str) -> Reference:
-    """Without a tag, all tags of the repository are pushed. Raises Rejected(INVALID)."""
+    """Combine the parameters `image` and `tag` of a push into one reference. Raises Rejected(INVALID).
+
+    If neither has a tag, the reference has none, and all tags of the repository are pushed.
+    """
     reference = parse(image)
     if not tag:
         return reference
@@ -36,7 +39,10 @@ def push_reference(image: str, tag: str) -> Reference:
 
 
 def tag_reference(repository: str, tag: str) -> Reference | None:
-    """Return the name for an image, None without a repository. Raises Rejected(INVALID)."""
+    """Combine a repository and a tag into a new name for an image, such as `nginx:1.27`.
+
+    The tag defaults to `latest`. Return None if `repository` is empty. Raises Rejected(INVALID).
+    """
     if not repository:
         return None
     reference = parse(repository)

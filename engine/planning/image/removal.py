@@ -52,19 +52,20 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     narrowed: Mapping[str, Target] = {}
 
     def commands(self, images: Images, at: int) -> tuple[Command, ...]:
-        """Return the commands of one transaction."""
+        """Return the commands that carry out this removal in one transaction."""
         targets = {**dict.fromkeys(self.names), **self.narrowed}
         deletions = (RemoveImage(image_id=self.image.image_id, at=at),) if self.delete else ()
         return tuple(change_names(images, targets, at, implied=self.implied, deletions=deletions))
 
     def is_same(self, other: Removal) -> bool:
-        """Return whether another plan does the same, even if the image has newer events."""
+        """Return whether another plan removes the same things, even if the image's state has changed in between."""
         return self.image.image_id == other.image.image_id and self == replace(other, image=self.image)
 
     def leftovers(self, platforms: Iterable[ImageState], *, prune: bool) -> list[ImageID]:
-        """Return the images that this removal may leave unused.
+        """Return the ids of further images that may be unused after this removal.
 
-        These are the other images among `platforms`, and with `prune` also the parent of a deleted image.
+        `platforms` has the images of all platforms of the removed names. All of them except this image are returned. If
+        this image is deleted and `prune` is set, its parent is returned too.
         """
         parents = [self.image.parent] if self.delete and prune and self.image.parent else []
         return [*parents, *(other.image_id for other in platforms if other.image_id != self.image.image_id)]
@@ -99,7 +100,13 @@ class RemovalPlans:
         return self._by_id(state, force) if is_id(state, text) else self._by_digest(resolved, force)
 
     def of_platform(self, text: str, platform: Platform) -> Removal:
-        """Plan to take one platform from a name, or from all names of a digest or an id. Raises as `of` does."""
+        """Plan `docker rmi --platform`, which removes the image of one platform and leaves those of the others.
+
+        If `text` is a name, the platform is removed from that name. If it is a digest or an id, the platform is removed
+        from all matching names. The image is deleted if no other name refers to it.
+
+        Raises Rejected: NOT_FOUND, or CONFLICT.
+        """
         resolved = self._images.resolve_exactly(text, platform)
         state = resolved.image
         if conflict := self.conflict(state, references=(), force=True):
@@ -185,9 +192,9 @@ class RemovalPlans:
         return self.of(name, force=True)
 
     def of_all_names(self, state: ImageState) -> Removal:
-        """Plan to remove all names under which an image is listed, and the image itself.
+        """Plan to delete an image together with all names under which it is listed.
 
-        The image is not deleted if it is also one of the platforms of another name.
+        The image itself stays if another multi-platform name includes it, for example as its arm64 variant.
         """
         names = self._images.names_of(state.image_id).all
         return Removal(image=state, names=names, delete=not self._has_other_names(state, names))
@@ -201,7 +208,11 @@ class RemovalPlans:
         return not set(names).issuperset(self._images.names_leading_to(state.image_id).all)
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
-        """Return the first conflict, in moby's order. Each name in `references` counts as a conflict."""
+        """Return the first reason why an image cannot be deleted, or None.
+
+        The order is moby's: a child image, a running container, any name in `references`, a stopped container. `force`
+        overrides the last two.
+        """
         if self._claims.has_child(state.image_id):
             return Conflict(state.image_id, "image has dependent child images", True)
         users = self._claims.users_of_image(state.image_id)
@@ -219,7 +230,10 @@ class RemovalPlans:
         return None
 
     def of_unused(self, state: ImageState, deleter: Deleter = Deleter.PRUNE) -> Removal | None:
-        """Plan to prune an image and its names; None if the image, or another platform of its names, is needed."""
+        """Plan to prune an image and its names; None if the image is still needed or already gone.
+
+        If the image has a multi-platform name, the images of that name's other platforms must be unneeded too.
+        """
         if self._images.is_gone(state.image_id):
             return None
         platforms = (state, *self.platforms_of(self._images.names_of(state.image_id).all))
@@ -246,7 +260,10 @@ class RemovalPlans:
         return list({choice.image.image_id: choice.image for choice in choices}.values())
 
     def of_leftover(self, image_id: str, *, by_prune: bool) -> Removal | None:
-        """Plan to delete a parent or another platform of a removed image; None if it has a name or is in use."""
+        """Plan to delete an image that the removal of another has left behind; None if it has a name or is in use.
+
+        Such an image is the removed image's parent, or its variant for another platform.
+        """
         state = self._images.get(image_id)
         if state is None or state.status is not ImageStatus.READY or self._has_other_names(state, ()):
             return None

@@ -1,4 +1,4 @@
-"""The bytes that images take on the disk, for every figure that is shown or acted on. Pure.
+"""Computes the disk usage of images, both for reports and for decisions about what to delete. Pure.
 
 An image is stored twice: as unpacked layers, and as the blobs that a push or a save sends. See
 docs/internals/decisions/0013-sizes-on-disk.md.
@@ -17,14 +17,17 @@ StoredImage = ImageState | RemovedImage
 
 
 class Part(NamedTuple):
-    """An unpacked layer by its chain id, or a blob by its digest. A lowest layer and its tar have the same digest."""
+    """A piece of an image on the disk: an unpacked layer, identified by its chain id, or a blob, by its digest.
+
+    The digest alone would be ambiguous, because the chain id of a lowest layer equals the digest of its tar file.
+    """
 
     digest: str
     is_layer: bool
 
 
 def stored_sizes(*images: StoredImage) -> dict[Part, int]:
-    """Return the bytes of each part of these images. A part that several have is there once."""
+    """Return the size in bytes of each unpacked layer and blob of these images. A shared one is listed once."""
     sizes = {}
     for image in images:
         content = image.added if isinstance(image, RemovedImage) else image
@@ -43,7 +46,10 @@ def layer_parts(chain_ids: Iterable[str]) -> set[Part]:
 
 
 def own_sizes(images: Sequence[StoredImage], staying: Iterable[Part]) -> list[int]:
-    """Return the bytes that each image frees if they are deleted in this order, and the parts `staying` are not."""
+    """Return how many bytes each image frees if the images are deleted in this order.
+
+    A layer or blob that several of them share counts for the last one. Layers and blobs in `staying` are not counted.
+    """
     counted = set(staying)
     own = []
     for image in reversed(images):
@@ -54,7 +60,9 @@ def own_sizes(images: Sequence[StoredImage], staying: Iterable[Part]) -> list[in
 
 
 def freed_sizes(views: Views, deleted: Sequence[ImageState], borrowed_layers: Iterable[str] = ()) -> list[int]:
-    """Return `own_sizes` without what other images, containers and undo hold.
+    """Return how many bytes each image in `deleted` frees on the disk.
+
+    Layers and blobs are not counted if another image, a container or an undo record still needs them.
 
     Args:
         views: The projections, from before or after the deletion.

@@ -21,7 +21,10 @@ def source_of(body: CreateNetworkBody) -> str:
 
 
 def check(body: CreateNetworkBody) -> None:
-    """Raise Rejected(FORBIDDEN) for options that conflict."""
+    """Raise Rejected(FORBIDDEN) if options of a new network conflict with `--config-only` or `--config-from`.
+
+    For example, a network with `--config-from` must not have subnets of its own.
+    """
     if body.config_only and (body.ingress or body.internal or body.attachable or body.scope):
         _refuse(
             "configuration network can only contain network specific fields. Network operator fields like "

@@ -46,9 +46,9 @@ class NetworkPlanner:
     Args:
         networks: All existing networks.
         daemon: The daemon's configuration, for the defaults.
-        host: What the host reaches, which new subnets avoid.
-        host_id: Determines the host's own IPv6 pool.
-        decrypt: Opens the options of configuration networks.
+        host: The address ranges of the host's routes and name servers, which new subnets avoid.
+        host_id: The id from which the host's default IPv6 pool is derived.
+        decrypt: Decrypts the stored options of `--config-only` networks.
         kept: The removed networks that `docker undo` can restore only with their subnets, the last removed first.
     """
 
@@ -70,7 +70,7 @@ class NetworkPlanner:
         self._kept = kept
 
     def check(self, body: CreateNetworkBody) -> None:
-        """Make the checks that need no subnet. Raises Rejected."""
+        """Check a new network's name and options, before any subnet is chosen. Raises Rejected."""
         if not body.name.strip():
             raise Rejected(Reason.INVALID, "invalid network name: name is empty")
         if body.name in PREDEFINED_NAMES:
@@ -91,7 +91,10 @@ class NetworkPlanner:
         )
 
     def settings(self, body: CreateNetworkBody, available: Available = BUILT_IN) -> NetworkSettings:
-        """Return the settings for a body that `check` accepted. Raises Rejected."""
+        """Return a new network's settings, with defaults and subnets. The request must have passed `check`.
+
+        Raises Rejected.
+        """
         source, body = config_networks.source_of(body), self.configured(body)
         driver = config_networks.DRIVER if body.config_only else body.driver or BRIDGE.name
         if not body.config_only:
@@ -169,14 +172,15 @@ class NetworkPlanner:
 
 
 def taken_subnets(networks: Iterable[NetworkState]) -> tuple[str, ...]:
-    """Return the `occupied_subnets` of existing networks."""
+    """Return the subnets that these existing networks occupy, and that a new network must not overlap."""
     return occupied_subnets(state.settings for state in networks)
 
 
 def occupied_subnets(networks: Iterable[NetworkSettings]) -> tuple[str, ...]:
     """Return the subnets that networks with these settings occupy.
 
-    Configuration networks use no subnet, and plugins say "any address" with the prefix length 0.
+    A `--config-only` network occupies none. A subnet such as `0.0.0.0/0` does not count either, because plugins use it
+    to mean "any address".
     """
     pools = (pool for settings in networks if not settings.config_only for pool in settings.pools)
     return tuple(pool.subnet for pool in pools if not pool.subnet.endswith("/0"))

@@ -44,8 +44,8 @@ def settings(
     Args:
         config: The engine's configuration.
         taken: The subnets of other networks.
-        host: What the host reaches.
-        host_id: Determines the host's own IPv6 pool.
+        host: The address ranges of the host's routes and name servers.
+        host_id: The id from which the host's default IPv6 pool is derived.
         previous_pools: The network's pools at the last start.
         bridge_addresses: The addresses that the bridge has in the kernel.
 

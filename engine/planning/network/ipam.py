@@ -47,9 +47,9 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         networks: The subnets of all networks.
-        host: What the host reaches.
+        host: The address ranges of the host's routes and name servers.
         pools: The configured pools, for IPv4 and IPv6.
-        host_id: Determines the host's own IPv6 pool.
+        host_id: The id from which the host's default IPv6 pool is derived.
         avoided: Subnets that are chosen only if no others are free, and then the last ones first.
     """
 
@@ -102,9 +102,10 @@ def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, Ne
 
 
 def families(body: CreateNetworkBody, options: dict[str, str]) -> tuple[bool, bool]:
-    """Return whether IPv4 and IPv6 are enabled: by the body, or else by the driver options, or else only IPv4.
+    """Return whether a new network has IPv4, and whether it has IPv6.
 
-    What the body sets is removed from `options`.
+    The request's `EnableIPv4` and `EnableIPv6` decide first, then the driver options. The default is IPv4 only. A
+    driver option that the request overrides is removed from `options`. Raises Rejected if both are disabled.
     """
     enabled = []
     for value, option, default in ((body.enable_ipv4, ENABLE_IPV4, True), (body.enable_ipv6, ENABLE_IPV6, False)):
@@ -129,10 +130,7 @@ def _boolean(option: str, text: str) -> bool:
 
 
 def check_default_gateways(driver: str, pools: Sequence[Pool], *, internal: bool) -> None:
-    """Check the gateways that the options name.
-
-    An internal bridge has no gateway. Raises Rejected(INVALID) if one is set.
-    """
+    """Raise Rejected(INVALID) if an internal bridge network sets a default gateway among its auxiliary addresses."""
     named = any(name in pool.auxiliary for pool in pools for name in DEFAULT_GATEWAYS.values())
     if driver == BRIDGE.name and internal and named:
         raise Rejected(Reason.INVALID, "no gateway can be set on an internal bridge network")
@@ -186,7 +184,10 @@ def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tupl
 
 
 def validate(configs: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6: bool) -> None:
-    """Raise one Rejected with all errors, as `docker network create` shows them."""
+    """Check the subnets, gateways and address ranges that are requested for a new network.
+
+    Raises one Rejected that lists all errors, as `docker network create` shows them.
+    """
     if len(configs) > POOLS_MAX:
         raise Rejected(Reason.INVALID, f"a network can have at most {POOLS_MAX} subnets")
     if sum(len(config.auxiliary or ()) for config in configs) > AUXILIARY_ADDRESSES_MAX:

@@ -30,7 +30,10 @@ class ConfigReference(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"
 
 
 class NetworkOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """What a network had in Docker besides its settings. The name of its bridge follows from the id."""
+    """The id and history of a network that is imported from Docker.
+
+    The id is kept because the name of the network's bridge is derived from it.
+    """
 
     network_id: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
     created_at: int
@@ -38,7 +41,10 @@ class NetworkOrigin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CreateNetworkBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The body of `POST /networks/create`. CheckDuplicate of old clients is always applied."""
+    """The body of `POST /networks/create`.
+
+    The field `CheckDuplicate` of old clients is ignored, because a duplicate name is always refused.
+    """
 
     name: str = ""
     driver: str = ""

@@ -33,7 +33,11 @@ def parse_constraint(text: str) -> tuple[str, bool, str]:
 
 
 def node_property(node: NodeState, key: str) -> str | None:
-    """Return "" for a label that the node lacks, None for an unknown key. Only the name of a label keeps its case."""
+    """Return a node's value for the key of a placement constraint, such as `node.role` or `node.labels.zone`.
+
+    Return "" for a label that the node lacks, and None for an unknown key. Keys are case-insensitive, except for the
+    name of a label.
+    """
     description = node.description
     for prefix, labels in (("node.labels.", node.spec.labels), ("engine.labels.", description.engine_labels)):
         if key.lower().startswith(prefix):

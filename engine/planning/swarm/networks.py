@@ -118,7 +118,10 @@ def check_one_ingress(views: SwarmViews) -> None:
 
 
 def address_space(views: SwarmViews) -> ipam.AddressSpace:
-    """Return what new subnets are chosen from, and must avoid: other networks, and the addresses of nodes."""
+    """Return the address pools for a new swarm network, and the ranges that its subnet must not overlap.
+
+    Those ranges are the subnets of the other swarm networks, and the addresses of the nodes.
+    """
     swarm = views.swarm
     assert swarm is not None, "networks belong to a swarm"
     addresses = filter(None, map(data_address, views.nodes))
@@ -155,7 +158,7 @@ def _unicast(text: str) -> str:
 
 
 def data_version(node: NodeState) -> int:
-    """Return the version of IP of a node's `data_address`; 0 if it has none."""
+    """Return the IP version (4 or 6) of the address at which a node receives overlay traffic; 0 if it has none."""
     address = data_address(node)
     return 6 if ":" in address else 4 if address else 0
 
@@ -204,6 +207,6 @@ def remove_swarm_network(views: SwarmViews, network: SwarmNetworkState) -> tuple
 
 
 def end_swarm_network(network: SwarmNetworkState, error: str = "") -> tuple[Command, ...]:
-    """Return the transaction of a removal, without its checks."""
+    """Return the commands that remove a swarm network and release its name, without checking whether it is in use."""
     names = (ReleaseName(kind=NameKind.NETWORK, name=name, owner=network.id) for name in unique_names(network))
     return (RemoveSwarmNetwork(network_id=network.id, error=error), *names)

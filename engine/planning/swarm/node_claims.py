@@ -17,7 +17,11 @@ NAME_LENGTH_MAX = 255
 
 
 def presentable(description: NodeDescription) -> NodeDescription:
-    """Return a description that clients can parse, and that cannot write rows of its own into `docker node ls`."""
+    """Sanitize the description that a node has sent of itself.
+
+    Numbers are capped at 64 bits, so that clients can parse them. Texts are shortened and made printable, so that a
+    hostname with a line break cannot fake rows in `docker node ls`.
+    """
     return replace(
         description,
         hostname=printable(description.hostname[:NAME_LENGTH_MAX]),

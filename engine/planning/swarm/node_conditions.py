@@ -1,4 +1,7 @@
-"""The conditions of a node in the swarm's log (docs/reference/monitoring.md). Pure."""
+"""Builds the warnings and errors ("conditions") that a swarm records about its nodes. Pure.
+
+See docs/reference/monitoring.md.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,10 @@ _NAME_LENGTH_MAX, _TEXT_LENGTH_MAX = 64, 200
 
 
 def reportable(conditions: Iterable[Condition]) -> tuple[Condition, ...]:
-    """Return the conditions of a node's own host that its heartbeat may carry, errors first.
+    """Return the warnings and errors that a node may report in its heartbeat, errors first.
 
-    The leader applies this again, because it does not trust a worker.
+    Only problems of the node's own host pass, and their number and length are limited. The leader filters them again,
+    because it does not trust a worker.
     """
     of_host = [condition for condition in conditions if condition.kind not in _SWARM_KINDS]
     of_host.sort(key=lambda condition: (condition.severity is not Severity.ERROR, condition.key))
@@ -43,7 +47,10 @@ def reportable(conditions: Iterable[Condition]) -> tuple[Condition, ...]:
 
 
 def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Condition:
-    """Return the condition for overlay traffic that does not get from one node to another: blocked, or too large."""
+    """Return the problem report for overlay traffic that does not get from one node to another.
+
+    Either the traffic is blocked, or its packets are too large for the path.
+    """
     if fault.mtu:
         kind = "mtu"
         cause = f"packets of {fault.mtu} bytes from {node_name} do not reach {peer_name}, although small ones do"
@@ -60,12 +67,12 @@ def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Conditio
 
 
 def path_peer(condition: Condition) -> str | None:
-    """Return the name of the node to which the path of a `path_condition` leads; None for any other condition."""
+    """Return the name of the destination node if the condition reports failing overlay traffic; otherwise None."""
     return condition.subject.rpartition(":")[0] if condition.kind in ("data_path", "mtu") else None
 
 
 def identity_condition(node_name: str, addresses: Iterable[str]) -> Condition:
-    """Describe a node whose heartbeats come from two IP addresses in turn."""
+    """Return the warning that two IP addresses send heartbeats as the same node, as a cloned machine does."""
     cause = f"{' and '.join(sorted(addresses))} both claim to be node {node_name}, so its tasks may run twice"
     remedy = "If one machine is a clone of the other, run `docker swarm leave --force` on it, and join it again."
     return Condition(kind="identity", severity=Severity.WARNING, cause=cause, remedy=remedy)

@@ -21,11 +21,11 @@ from engine.projections.swarm.views import SwarmViews
 
 
 class AddressPending(Rejected):
-    """The plugin has not given this address yet."""
+    """Raised when an address is needed that the network's IPAM plugin has not provided yet."""
 
 
 class Demand(NamedTuple):
-    """The need for one address.
+    """One address that a task, a service or an attached container needs on a swarm network.
 
     Attributes:
         owner: The id of a task, a service or an attached container.
@@ -49,7 +49,7 @@ def demands_of(owner: str, network: SwarmNetworkState, requested: Sequence[str])
 
 
 class PluginAddresses:
-    """The grants of one network. Valid until the next event."""
+    """The addresses that an IPAM plugin has granted for one swarm network. It is valid only until the next event."""
 
     def __init__(self, views: SwarmViews, network: SwarmNetworkState) -> None:
         self._views = views
@@ -60,7 +60,7 @@ class PluginAddresses:
         self._by_owner = {(grant.owner, ":" in grant.subnet): grant for grant in self._usable}
 
     def granted(self, demand: Demand) -> str:
-        """Return the address. Raises AddressPending."""
+        """Return the address that the IPAM plugin has granted for a demand. Raises AddressPending until it has."""
         if grant := self._grant(demand):
             return grant.address
         network = self._network
@@ -72,9 +72,9 @@ class PluginAddresses:
         return [demand for demand in self._demands() if self._grant(demand) is None]
 
     def surplus(self, taken: Collection[str]) -> list[Grant]:
-        """Return the grants that can be released: no task, service or attachment waits for them or has their address.
+        """Return the granted addresses that can be given back to the IPAM plugin.
 
-        `taken` has the addresses that are in use.
+        These are not in use (`taken`), and no task, service or attached container is waiting for them.
         """
         awaited = set(map(self._grant, self._demands()))
         return [grant for grant in self._usable if grant.address not in taken and grant not in awaited]

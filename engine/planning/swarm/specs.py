@@ -71,7 +71,11 @@ def check_dns_name(name: str) -> None:
 
 
 def checked_spec(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec as it is stored: with one mode, and a value for each choice. Raises Rejected."""
+    """Validate a service's spec, and return it in the normalized form in which it is stored. Raises Rejected.
+
+    The result has exactly one mode. Empty options with a fixed set of values, such as the restart condition, get their
+    default.
+    """
     task = spec.task_template
     restart = spec.task_template.restart_policy
     require(len(msgspec.msgpack.encode(spec)) <= SPEC_BYTES_MAX, f"a spec must be at most {SPEC_BYTES_MAX} bytes")

@@ -60,7 +60,10 @@ class TaskTemplates:
         return self._name(self._spec.container.hostname, "hostname")
 
     def content(self, name: str, data: bytes, values: Mapping[str, bytes]) -> bytes:
-        """Expand the `data` of a secret or config. `values` has those of the task's secrets and configs, by id."""
+        """Expand the template in the content (`data`) of a secret or config.
+
+        The template can insert the task's other secrets and configs. `values` has their contents, by id.
+        """
         container = self.container()
         env = dict(entry.partition("=")[::2] for entry in container.env)
 

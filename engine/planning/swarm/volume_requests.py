@@ -45,14 +45,18 @@ def create_cluster_volume(views: SwarmViews, settings: VolumeSettings, volume_id
 
 
 def checked_availability(availability: str) -> str:
-    """Return the availability as it is stored. Raises Rejected."""
+    """Return a cluster volume's availability in lower case: `active` (the default), `pause` or `drain`.
+
+    Raises Rejected for any other value.
+    """
     return choice(availability, ("active", "pause", "drain"), 'invalid availability: "{}"')
 
 
 def forget_cluster_volume(volume: ClusterVolumeState, at: int) -> tuple[Command, ...]:
-    """Return the commands that end a removed volume and release its name.
+    """Return the commands that finish the removal of a cluster volume: they forget it and release its name.
 
-    The name is free only now, because a plugin would return the old volume for it.
+    The name stays reserved until this last step. Before, the CSI plugin would answer a request for a new volume of that
+    name with the old volume.
     """
     return (
         ForgetClusterVolume(volume_id=volume.id, at=at),

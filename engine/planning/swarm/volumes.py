@@ -22,7 +22,7 @@ GROUP = "group:"
 
 
 class VolumeBook:
-    """Hands out volumes, for one transaction."""
+    """Chooses cluster volumes for tasks while one transaction is planned."""
 
     def __init__(self, views: SwarmViews) -> None:
         self._views = views
@@ -42,7 +42,7 @@ class VolumeBook:
                     self.take(task.node_id, [use for use in task.volumes if use.id == volume.id])
 
     def choose(self, mounts: Sequence[Mount], node: NodeState) -> tuple[VolumeAttachment, ...] | str:
-        """Return a volume for each mount, or why the node cannot have one."""
+        """Choose a cluster volume for each mount of a task on this node. If a mount can get none, return the reason."""
         chosen: list[VolumeAttachment] = []
         for mount in mounts:
             reason = f"volume {mount.source} not found"
@@ -136,10 +136,10 @@ def _plugin(volume: ClusterVolumeState) -> str:
 
 
 def csi_node_for(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
-    """Return what a volume's plugin says about a node, or None if the node lacks it or claims an invalid id.
+    """Return how a volume's CSI plugin identifies a node; None if the node lacks the plugin or its id is invalid.
 
-    A node chooses its own CSI id. An empty id would stand for all nodes, and another node's id would let it pose as
-    that node.
+    Each node reports its own CSI id, so the id is checked. An empty id would stand for all nodes, and a copied id would
+    let one node pose as another.
     """
     csi = next(
         (plugin for plugin in node.description.csi if volume.settings.is_of(plugin.plugin) and plugin.node_id), None

@@ -1,1 +1,1 @@
-"""Plans of `docker undo`: what a removal keeps, which objects belong together, their limits and their return."""
+"""Plans for `docker undo`: what is kept of removed objects, for how long, and how they are restored."""

@@ -1,4 +1,4 @@
-"""Foresees which volumes a removal would not keep. Pure."""
+"""Predicts which volumes `docker undo` could not restore after a removal, for lack of disk space. Pure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ NAMES_MAX = 5
 
 
 def endangered_volumes(views: Views) -> list[VolumeState]:
-    """Return the named volumes whose data a removal would take away."""
+    """Return the named volumes whose files would be deleted if the volume were removed.
+
+    Protected volumes are left out. So are those whose files are elsewhere (the option `device`), such as on NFS.
+    """
     return [
         state
         for state in views.volumes

@@ -1,6 +1,6 @@
-"""Decides what a removal keeps. Pure.
+"""Decides what is kept of a removed object, so that `docker undo` can restore it. Pure.
 
-Each function returns the commands that accompany a removal in its transaction: one, or none if undo is not concerned.
+The functions return the commands to add to the removal's transaction: one, or none if undo does not apply.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Commands = tuple[KeepObject, ...]
 
 
 class Terms(msgspec.Struct, frozen=True, kw_only=True):
-    """How one object is kept. Times are in ns.
+    """The conditions for keeping one removed object for `docker undo`, such as until when. Times are in ns.
 
     Attributes:
         no_room: Why no files can be kept now, or "".
@@ -146,17 +146,17 @@ def volume(terms: Terms | None, state: VolumeState) -> Commands:
 
 
 def keeps_files(commands: Commands) -> bool:
-    """Return whether the removal with these commands leaves the object's files, and so frees no space."""
+    """Return whether these commands keep a removed object's files for `docker undo`, so that no space is freed."""
     return any(not command.lost for command in commands)
 
 
 def folder_of(commands: Commands) -> KeptID:
-    """Return the id under which the folder of a volume is kept; "" if it is deleted."""
+    """Return the id of the undo record under which a removed volume's files are kept; "" if they are deleted."""
     return next((command.kept_id for command in commands if not command.lost), KeptID(""))
 
 
 def network(terms: Terms | None, state: NetworkState) -> Commands:
-    """Keep a network. It has no files, so free space does not matter."""
+    """Return the commands that record a removed network for `docker undo`. This works even if the disk is full."""
     if terms is None:
         return ()
     settings = state.settings
@@ -167,9 +167,10 @@ def network(terms: Terms | None, state: NetworkState) -> Commands:
 
 
 def image(terms: Terms | None, images: Images, removal: Removal, *, needs_space: bool = False) -> Commands:
-    """Keep the names that an image loses, and the image if it is deleted.
+    """Return the commands that record removed image names for `docker undo`, and the image too if it is deleted.
 
-    With `needs_space`, its layers are kept only if a pull could not bring it back.
+    `needs_space` means that the removal is meant to free space, as in a prune. The layers are then kept only if the
+    image could not be pulled again.
     """
     state = removal.image
     if terms is None or state.platform is None or state.config is None:

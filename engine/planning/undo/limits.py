@@ -1,4 +1,7 @@
-"""Decides which kept objects must go: by age, by number, by their share of the disk, and by free space. Pure."""
+"""Decides which removed objects `docker undo` stops keeping. Pure.
+
+There are limits on their age, their number and their total size, and a minimum of free disk space.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +38,20 @@ Otherwise the next write would cross the limit again.
 
 
 def no_room(limit: str, disk: DiskSpace) -> str:
-    """Return the reason why nothing can be kept, if less than a limit such as `15%` is free; otherwise ""."""
+    """Return a message if the disk is too full to keep files for `docker undo`; otherwise "".
+
+    It is too full if less than `limit`, such as `15%`, is free, or if it has no free inodes.
+    """
     if disk.is_out_of_inodes:
         return "the disk had no free inodes"
     return f"less than {limit} of the disk was free" if disk.free < limit_bytes(limit, disk.total) else ""
 
 
 def shortage_of(config: UndoConfig, disk: DiskSpace) -> tuple[str, str]:
-    """Return two results of `no_room`: for kept files in general, and for the layers of images."""
+    """Return why the disk is too full to keep files for `docker undo`, and why it is too full to keep image layers.
+
+    The two have separate limits on free space. A text is "" if there is enough room.
+    """
     return no_room(config.min_free or MIN_FREE, disk), no_room(config.min_free_for_images, disk)
 
 
@@ -53,7 +62,11 @@ def next_expiry(records: Iterable[KeptState], config: UndoConfig, now_ns: int) -
 
 
 def sizes_of(records: Sequence[KeptState], images: Images) -> Sizes:
-    """Return the size of each record. A layer counts for the newest record that holds it, unless an image has it."""
+    """Return the bytes that each undo record takes on the disk, by record id. Unknown sizes are left out.
+
+    A layer that several removed images share counts for the newest record. It is not counted if an existing image uses
+    it.
+    """
     held = {str(record.kept_id): image for record in records if (image := record.held_image) is not None}
     sizes = dict(zip(held, own_sizes(list(held.values()), _parts_of(images) if held else ()), strict=True))
     for record in records:
@@ -65,7 +78,10 @@ def sizes_of(records: Sequence[KeptState], images: Images) -> Sizes:
 
 
 def bytes_to_pull(records: Iterable[KeptState], images: Images) -> int:
-    """Return the space that the pulls of removed images take, without the parts that present images have."""
+    """Return the disk space needed to pull the removed images in these undo records again.
+
+    Layers and blobs that existing images already have are not counted.
+    """
     removed = [record.removed.image for record in records if record.removed.image is not None]
     return sum(own_sizes(removed, _parts_of(images)))
 
@@ -104,10 +120,10 @@ def eviction_order(records: Iterable[KeptState]) -> list[KeptState]:
 
 
 def enough_of(ordered: Iterable[KeptState], sizes: Sizes, needed_bytes: int) -> Iterator[KeptState]:
-    """Yield the first records, until they free enough.
+    """Yield undo records from the start of `ordered`, until discarding them would free `needed_bytes`.
 
-    After a record of unknown size, no volume is yielded, because that record may have freed enough. The caller then
-    checks the free space again.
+    A record of unknown size may already free enough. So after such a record, this stops at the first volume rather than
+    lose its data. The caller then checks the free space again.
     """
     is_uncertain = False
     for record in ordered:
@@ -119,9 +135,10 @@ def enough_of(ordered: Iterable[KeptState], sizes: Sizes, needed_bytes: int) -> 
 
 
 def without_surplus(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
-    """Return the chosen records without the volumes and containers whose space is not needed after all.
+    """Return the undo records that were chosen for discarding, without those that can be spared after all.
 
-    If a large volume must go anyway, it usually frees enough alone. What was chosen last is spared first.
+    For example, a large volume at the end of the list may free `needed_bytes` by itself. Only volumes and containers
+    are spared, starting from the end of the list.
     """
     surplus_bytes = sum(sizes.get(record.kept_id, 0) for record in chosen) - needed_bytes
     spared = set()
@@ -139,13 +156,16 @@ def freeing(ordered: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> li
 
 
 def on_file_system(records: Iterable[KeptState], disks: Disks, file_system: str) -> list[KeptState]:
-    """Return the records whose files are on a file system; see `DiskSpace`."""
+    """Return the undo records whose files are on the given file system.
+
+    `disks` tells on which file system each kind of object, such as volumes, is stored.
+    """
     kinds = {kind for kind, disk in disks.items() if disk.file_system == file_system}
     return [record for record in records if record.removed.kind in kinds]
 
 
 def over_any_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disks: Disks) -> list[DiscardKept]:
-    """Apply `over_space` to each file system separately."""
+    """Return the commands that discard undo records to meet the limits on disk space, on each file system."""
     discards: list[DiscardKept] = []
     for file_system, disk in {disk.file_system: disk for disk in disks.values()}.items():
         discards += over_space(on_file_system(records, disks, file_system), sizes, config, disk)
@@ -155,7 +175,10 @@ def over_any_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfi
 def over_space(
     records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disk: DiskSpace
 ) -> tuple[DiscardKept, ...]:
-    """Return the next files to discard for space. After that, the caller asks again with the disk's new state."""
+    """Return the commands that discard undo records if one disk is too full, or if the records take too much of it.
+
+    One call enforces only one limit. The caller executes the commands, measures the disk and calls again.
+    """
     ordered = eviction_order(records)
     share = limit_bytes(config.max_size, disk.total)
     images = [record for record in ordered if record.held_image is not None]

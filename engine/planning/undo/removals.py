@@ -55,7 +55,10 @@ class Choice(NamedTuple):
 
 
 def removals_of(records: Iterable[KeptState]) -> list[Removal]:
-    """Group records that are in the order of the log. The removal that ended last comes first."""
+    """Group undo records by the client command that removed the objects, such as one `docker compose down`.
+
+    `records` must be in the order of the log. The group that ended last is returned first.
+    """
     removals: dict[str, Removal] = {}
     by_trace: dict[str, Removal] = {}
     by_client: dict[Actor, Removal] = {}
@@ -93,7 +96,10 @@ def volume_histories(kept: Iterable[KeptState], chosen: Iterable[KeptState]) -> 
 
 
 def select(removals: Sequence[Removal], choice: Choice, actor: str) -> Removal:
-    """Return the chosen removal, or the part of the newest one that has the chosen name.
+    """Return the removed objects that the argument of `docker undo` (`choice`) refers to.
+
+    Without an argument, that is the last removal by the same user. An id selects a whole removal. A name selects the
+    matching objects from the newest removal that has any.
 
     Raises:
         Rejected: NOT_FOUND if nothing matches, INVALID for an ambiguous name or id.

@@ -1,4 +1,4 @@
-"""Plans the return of removed objects as one transaction. Pure."""
+"""Plans the transaction with which `docker undo` restores removed objects. Pure."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") -> Selection:
-    """Add the objects that the chosen records need. The records must be in the order of the log.
+    """Return everything that an undo restores: the chosen objects, and the removed objects that they depend on.
+
+    For example, a container needs its image and its volumes. `chosen` must be in the order of the log.
 
     Raises:
         Rejected: No chosen record can be restored, a container needs an object that cannot be restored, or the new name
@@ -207,7 +209,9 @@ def _renamed(record: KeptState, name: str) -> KeptState:
 
 
 def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int) -> list[Command]:
-    """Return the transaction that restores the records of a selection. The undo workflow completes it.
+    """Return the commands that recreate removed objects from their undo records, in one transaction.
+
+    The undo workflow does the remaining work afterwards, such as starting containers.
 
     Raises:
         Rejected: CONFLICT for a name or a subnet that another object has now.
@@ -250,7 +254,7 @@ def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int)
 
 
 def check_name_is_free(record: KeptState, owner: object | None) -> None:
-    """Raise Rejected(CONFLICT) if an object has the name of the record."""
+    """Raise Rejected(CONFLICT) if a removed object cannot be restored because another (`owner`) has its name now."""
     if owner is not None:
         hint = OTHER_NAME.format(name=record.removed.name)
         raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use; {hint}")
@@ -348,7 +352,7 @@ def _added(image_id: ImageID, image: RemovedImage) -> Iterator[Command]:
 
 
 class Rehearsal:
-    """Decides commands without appending their events.
+    """Tries out commands in memory to see whether they would succeed. Nothing is written to the event log.
 
     Args:
         newest: Returns the state of a stream in the log.
@@ -363,7 +367,7 @@ class Rehearsal:
         return self._states[stream] if stream in self._states else self._newest(decider, key)
 
     def execute(self, commands: Iterable[Command]) -> None:
-        """Apply commands to the rehearsed states. Raises Rejected if a rule refuses a command."""
+        """Apply commands to the in-memory copies of the states. Raises Rejected if a rule refuses a command."""
         for command in commands:
             decider = _DECIDERS[type(command)]
             state = self.state(decider, command.key)
@@ -372,7 +376,10 @@ class Rehearsal:
             self._states[decider.stream(command.key)] = state
 
     def views(self, before: Views) -> Views:
-        """Return the projections with the rehearsed states of containers, networks, volumes, images and removals."""
+        """Return a copy of the projections as they would be after the commands that were tried out.
+
+        Only containers, networks, volumes, images and undo records are updated.
+        """
         after = replace(
             before,
             containers=Containers(),
@@ -401,7 +408,10 @@ class Rehearsal:
 def rehearse_starts(
     rehearsal: Rehearsal, records: Sequence[KeptState], views: Views, ephemeral: transactions.EphemeralRange
 ) -> None:
-    """After the transaction, check that the containers which ran get their networks, addresses and ports.
+    """Simulate the start of each restored container that was running when it was removed.
+
+    This checks that it would get its networks, addresses and ports. `rehearsal` must already have executed the commands
+    that restore the objects.
 
     Raises:
         Rejected: CONFLICT, with what is missing or taken.

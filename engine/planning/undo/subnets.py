@@ -1,4 +1,7 @@
-"""Gives a restored network other subnets if its own are taken now, unless the user had chosen them. Pure."""
+"""Gives new subnets to a network that `docker undo` restores, if its old ones are now in use. Pure.
+
+Subnets that the user had chosen are never changed.
+"""
 
 from __future__ import annotations
 

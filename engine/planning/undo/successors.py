@@ -65,7 +65,7 @@ def successors_of(records: Sequence[KeptState], views: Views) -> Successors:
 
 
 def successor_of_tag(tag: str, removed: Target, views: Views) -> ImageState | None:
-    """Return the image that has a removed tag now, or None if the tag is unused or still means the same.
+    """Return the other image that has taken a tag since the tag was removed; None if there is none.
 
     `removed` is what the tag referred to before. Another platform of the same index counts as the same, unless the tag
     is or was pinned to one platform's image.
@@ -80,7 +80,10 @@ def successor_of_tag(tag: str, removed: Target, views: Views) -> ImageState | No
 
 
 def superseded(views: Views) -> set[str]:
-    """Return the ids of the removed containers whose name, or place in a Compose project, a later one has taken."""
+    """Return the ids of the removed containers that a newer container has replaced.
+
+    The newer one has the same name, or is the same replica of the same Compose service. It may be removed by now too.
+    """
     taken = {role for state in views.containers for role in state.roles}
     ids = set()
     for record in reversed(views.kept.listed()):
@@ -94,9 +97,10 @@ def superseded(views: Views) -> set[str]:
 
 
 def removal_of(successors: Successors, views: Views, new_terms: Callable[[], keeping.Terms]) -> Iterator[Command]:
-    """Yield the commands that remove the successors, including those of their reactors, for a `Rehearsal`.
+    """Yield the commands that simulate removing the objects which are in the way of `docker undo --replace`.
 
-    `new_terms` is called once for each object.
+    They are meant for a `Rehearsal`, so they include the reports that reactors send in a real removal. `new_terms` is
+    called once for each object.
     """
     for state in (*successors.containers, *successors.users):
         terms = new_terms()
@@ -129,7 +133,10 @@ def not_kept(objects: str, reason: str) -> Rejected:
 
 
 def untagging(successors: Successors, views: Views, new_terms: Callable[[], keeping.Terms]) -> Iterator[Command]:
-    """Yield the transaction that removes and keeps those of the tags that still exist."""
+    """Yield the commands that remove the tags which are in the way of `docker undo --replace`.
+
+    Each tag gets an undo record of its own. Tags that no longer exist are skipped.
+    """
     current = {tag: named.image for tag in successors.tags if (named := views.images.named(tag))}
     for tag, image in current.items():
         yield from keeping.image(new_terms(), views.images, Removal(image=image, names=(tag,), delete=False))

@@ -143,7 +143,11 @@ class Check:
         self._failed_hooks.append(Problem(service, Kind.DOWN, f"a hook of {service} has exited with code {exit_code}"))
 
     def failure_of_up(self, how: str) -> Failure:
-        """Return the failure for a `compose up` that has not succeeded. It names a service if one can be the cause."""
+        """Describe why `docker compose up` has failed.
+
+        If a hook or a service had a problem, that is given as the cause. Otherwise the cause is "`docker compose up`"
+        followed by `how`.
+        """
         troubles = (problem for problem in self._recent_problems() if problem.kind is not Kind.STOPPED)
         if problems := [*self._failed_hooks, *troubles]:
             return self._failure(problems)

@@ -1,6 +1,7 @@
-"""Finds the data of a Compose project: every volume and folder that it can write, less what its labels leave out. Pure.
+"""Finds the volumes and host folders of a Compose project that get a snapshot before an upgrade. Pure.
 
-System paths, sockets and single files are not data. See docs/reference/upgrades.md.
+These are all that the project can write to, unless the label `ishmael.snapshot` excludes them. System paths, sockets
+and single files get no snapshot. See docs/reference/upgrades.md.
 """
 
 from __future__ import annotations
@@ -114,7 +115,10 @@ class ProjectMounts:
         return data.name
 
     def is_labellable(self, data: Data) -> bool:
-        """Return whether a service of the Compose file has the data, so that a label there can name it."""
+        """Return whether a service in the Compose file mounts this volume or folder.
+
+        Only then can the user include or exclude it with the label `ishmael.snapshot`.
+        """
         return any(mount.service in self._services for mount in self.of(data))
 
     def covered(self, ignored: Collection[Data]) -> list[Data]:
@@ -135,19 +139,25 @@ class ProjectMounts:
         return sorted(outermost, key=lambda data: data.name)
 
     def left_out_of(self, name: str) -> tuple[str, ...]:
-        """Return the paths in a covered folder that are left out, such as `/media`."""
+        """Return the subfolders that labels exclude from the snapshot of the folder `name`.
+
+        The paths are relative to that folder: `/srv/app/media` in `/srv/app` gives `/media`.
+        """
         inner = (folder for folder in self.excluded if is_within(folder, parse_data(name)))
         return tuple(folder.name.removeprefix(name) for folder in outermost_folders(inner))
 
     def unmatched_labels(self) -> Iterator[str]:
-        """Yield a sentence for each path in a label at which nothing is mounted."""
+        """Yield a warning for each path in a label `ishmael.snapshot` at which the service mounts nothing."""
         for name, service in self._services.items():
             mounted = {*map(normalized, service.mounts), *(mount.path for mount in self.all if mount.service == name)}
             for path in sorted({*included_paths(service.labels), *excluded_paths(service.labels)} - mounted):
                 yield f"The label {SNAPSHOT_LABEL} of {name} has no effect for {path}: nothing is mounted there."
 
     def refusals(self, obstacles: Sequence[Obstacle]) -> Iterator[Omission]:
-        """Yield a refusal for each service with obstacles. Its advice has the labels that remove all of them."""
+        """Yield an error for each service with volumes or folders that cannot have a snapshot.
+
+        Each error suggests a value for the label `ishmael.snapshot` that would let the upgrade go ahead.
+        """
         by_service: dict[str, list[tuple[str, Obstacle]]] = {}
         for obstacle in obstacles:
             mount = next(mount for mount in self.of(obstacle.data) if mount.service in self._services)

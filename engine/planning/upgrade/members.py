@@ -53,7 +53,10 @@ def ailment_of(state: ContainerState) -> str:
 
 
 def has_just_crashed(state: ContainerState, since_ns: int) -> bool:
-    """Return whether a container waits for its restart policy, or was restarted by it after a moment."""
+    """Return whether a container has crashed recently.
+
+    That is so if its restart policy is about to restart it, or has restarted it later than the timestamp `since_ns`.
+    """
     return state.restart_count > 0 and (not state.alive or state.started_at > since_ns)
 
 
@@ -85,7 +88,10 @@ def is_stopped_by_client(state: ContainerState) -> bool:
 
 
 def baseline_of(state: ContainerState, steady_since_ns: int) -> Baseline:
-    """Return what a container does. It is crashing if its policy has restarted it after `steady_since_ns`."""
+    """Classify a container before an upgrade: working, unhealthy, crashing, stopped, failed or succeeded.
+
+    It counts as crashing if its restart policy has restarted it later than the timestamp `steady_since_ns`.
+    """
     if has_completed(state):
         return Baseline.SUCCEEDED
     if is_stopped(state):
@@ -119,7 +125,10 @@ def _with_network_id(attachment: NetworkAttachment, views: Views) -> NetworkAtta
 
 
 def state_of(member: Member, views: Views) -> ContainerState | None:
-    """Return a member's container as it is, or as a rollback would restore it. None means that it is gone."""
+    """Return the state of a container that an upgrade has recorded (`member`).
+
+    If the container was removed, the state is rebuilt from its undo record. Return None if there is no such record.
+    """
     state = views.containers.get(member.container_id)
     record = views.kept.of_container(member.container_id)
     if state is None and record is not None:

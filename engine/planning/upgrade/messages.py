@@ -32,7 +32,7 @@ def utc_minute(time_ns: int) -> str:
 
 
 def described(changes: Mapping[str, str]) -> str:
-    """Return `web (1.2 to 1.3), worker (new image)`."""
+    """Format the changes by service for a message, such as `web (1.2 to 1.3), worker (new image)`."""
     return abridged([f"{service} ({change})" for service, change in changes.items()], NAMES_MAX)
 
 
@@ -69,14 +69,14 @@ def dry_run(
 def kept(
     project: str, upgrade: Upgrade, crashed: Collection[str], unrepaired: Sequence[str], breakage: Breakage | None
 ) -> Outcome:
-    """Return the outcome of an upgrade that was kept.
+    """Return the report for an upgrade that has passed its check, so that the new version stays.
 
     Args:
         project: The project's name.
         upgrade: The upgrade.
-        crashed: The changed services that have crashed on the way.
+        crashed: The changed services that crashed during the upgrade, and then worked.
         unrepaired: A sentence without its full stop for each changed service that was broken before, and still is.
-        breakage: The failure of an earlier upgrade, if it lasts.
+        breakage: The error from an earlier failed upgrade, if it is still unresolved.
     """
     facts = [f"{project} was updated: {described(upgrade.changes)}."]
     if crashed:
@@ -115,7 +115,10 @@ def broken(project: str, breakage: Breakage, facts: Sequence[str] = (), omission
 def old_version_broken(
     state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str]
 ) -> tuple[Outcome, Breakage]:
-    """Return the outcome and the lasting error for a rollback after which the old version does not work either."""
+    """Return the report for a rollback after which the old version does not work either.
+
+    The second result is the error that the engine goes on showing for the project.
+    """
     assert state.rollback is not None
     upgrade = state.numbered(state.rollback.number)
     remedy = "Repair it."
@@ -133,7 +136,10 @@ def old_version_broken(
 
 
 def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome, Breakage | None]:
-    """Return the outcome and the error of an aborted rollback. `errors` are from the return to the newer version."""
+    """Return the report for a rollback that has failed, and the project's unresolved error if there is one.
+
+    After such a failure, the engine tries to put the newer version back. `errors` has what went wrong in that attempt.
+    """
     project = state.project
     rollback = state.rollback
     assert rollback is not None
@@ -153,7 +159,7 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
 
 
 def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[str]) -> Outcome:
-    """Return the outcome of the rollback in progress, if the old version works."""
+    """Return the report for a rollback that is about to finish successfully."""
     project = state.project
     rollback = state.rollback
     assert rollback is not None
@@ -205,7 +211,10 @@ def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[
 
 
 def about_data(state: UpgradeState, upgrade: Upgrade | None) -> Iterator[str]:
-    """Yield sentences about what the rollback in progress has done to the data."""
+    """Yield sentences that tell the user whether the current rollback has restored volumes and folders.
+
+    They also name the snapshot that has the overwritten data, and any data that had no snapshot to restore.
+    """
     assert state.rollback is not None
     if state.data_restored_at:
         since = _utc_second(upgrade.snapshot_at) if upgrade else "the update"

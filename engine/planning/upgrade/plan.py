@@ -49,7 +49,7 @@ class Facts(NamedTuple):
     Attributes:
         covered: The volumes and folders that get a snapshot.
         image_volumes: The paths that each service's new image declares as volumes; absent if it is not pulled yet.
-        steady_since_ns: A container that its policy has restarted since then counts as crashing.
+        steady_since_ns: A timestamp. A container counts as crashing if its restart policy has restarted it since.
     """
 
     mounts: ProjectMounts
@@ -190,12 +190,15 @@ class UpgradePlan:
         return {name: count for name, count in counts.items() if count}
 
     def new_digests(self) -> set[str]:
-        """Return the digests that registries have reported for the selected services, and that these do not run yet."""
+        """Return the image digests that registries offer for the selected services, except those already deployed."""
         answers = ((name, *pair) for name in self.selected for pair in self.images.answers(name))
         return {answer.digest for name, image, answer in answers if answer.digest and not self.images.runs(name, image)}
 
     def pulled_or_replaced(self) -> set[str]:
-        """Return the ids of the images that the run has pulled or would replace, which a later run may remove."""
+        """Return the ids of the images that this upgrade has pulled or would replace.
+
+        A later `docker upgrade` may remove them when they are no longer needed.
+        """
         replaced = (self.images.deployed.get(name, set()) for name in self.changes)
         return set[str]().union(*map(self.images.pulled, self.selected), *replaced)
 
@@ -296,7 +299,10 @@ class UpgradePlan:
     # -- what refuses the run ------------------------------------------------------------------------------------------
 
     def refusals(self) -> Iterator[Omission]:
-        """Yield each reason, apart from the data, for which the run must change nothing."""
+        """Yield each problem that prevents the whole upgrade, such as a missing image or a paused container.
+
+        Volumes and folders that cannot have a snapshot are reported separately, by `ProjectMounts.refusals`.
+        """
         for name, service in self._wanted.items():
             if (value := service.labels.get(ON_FAILED_UPDATE_LABEL)) in ("rollback", "none"):
                 text = f"{name} has `{ON_FAILED_UPDATE_LABEL}: {value}`, but a failed upgrade now restores the data too"
@@ -339,7 +345,7 @@ class UpgradePlan:
                 yield _error("one-off", text, "Wait for its end.")
 
     def notes(self) -> Iterator[str]:
-        """Yield a sentence for each thing that the run does not compare or change."""
+        """Yield remarks about what the upgrade ignores, such as services that are not in the Compose file."""
         if unknown := [name for name in self.selected if self._wanted[name].replicas and not self._wanted[name].hash]:
             yield f"Only the images of {listed(unknown)} were compared, because Compose computes the settings at `up`."
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():

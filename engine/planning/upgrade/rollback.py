@@ -1,4 +1,7 @@
-"""Decides what a rollback brings back and which versions it holds back, and describes it for the user. Pure."""
+"""Decides what a rollback restores, and which failed versions later upgrades skip. Pure.
+
+It also describes the rollback for the user.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ UNATTENDED_NS_MAX = 3600 * SECOND_NS
 def rollback_of(
     upgrade: Upgrade, present: Sequence[Member], restore: Sequence[str], by: Cause, views: Views
 ) -> Rollback:
-    """Return a rollback from the `present` containers to before an upgrade, which restores the given snapshots."""
+    """Return the plan for rolling back an upgrade.
+
+    The containers from before the upgrade replace the `present` ones, and the snapshots in `restore` are restored.
+    """
 
     def wanted(member: Member) -> Member:
         is_other_job = member.baseline is Baseline.SUCCEEDED and member.service not in upgrade.services
@@ -46,11 +52,12 @@ def rollback_of(
 
 
 def after_failure(rollback: Rollback, state: UpgradeState, failure: Failure) -> Rollback:
-    """Return the rollback with the failure of the current upgrade, and with the versions not to deploy again.
+    """Add an upgrade's failure to its rollback, together with the versions that later upgrades are to skip.
 
-    Those are the new versions of the services that failed, or all new versions if none of those services changed. The
-    new version may be innocent: the upgrade was interrupted, or only services failed that it did not touch or that were
-    broken before. Then a version is only marked as suspected, and is held back if it was suspected already.
+    The new versions of the failed services are blamed. If none of those services changed, all new versions are blamed.
+
+    Sometimes the blame is uncertain: the upgrade was interrupted, or the failed services were untouched or already
+    broken. A version is then only marked as suspected the first time, and is skipped after the second time.
     """
     upgrade = state.open
     assert upgrade is not None
@@ -84,7 +91,10 @@ def may_have_written(upgrade: Upgrade, containers: Sequence[ContainerState], *, 
 
 
 def killed_writers(upgrade: Upgrade, stopped: Iterable[ContainerState], views: Views) -> tuple[str, ...]:
-    """Return the services that write saved data, and were killed because they did not end at their stop signal."""
+    """Return the services that did not stop in time and were killed before an upgrade's snapshot.
+
+    Only services that can write to a volume or folder in the snapshot count, because their files may be inconsistent.
+    """
     was_up = {member.container_id for member in upgrade.members if member.was_up}
     saved = list(map(parse_data, upgrade.saved_data))
 
@@ -145,7 +155,10 @@ def actions(rollback: Rollback, removals: Removals, running: Sequence[ContainerS
 
 
 def warnings(rollback: Rollback, removals: Removals, views: Views) -> Iterator[str]:
-    """Yield a sentence for each change that a rollback does not take back."""
+    """Yield a warning for each thing that a rollback leaves different than the user may expect.
+
+    For example, a network keeps its newer settings if other containers use it.
+    """
     for name in sorted(
         changed_networks(rollback.wanted, views) - {network.settings.name for network in removals.networks}
     ):

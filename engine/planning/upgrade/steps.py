@@ -1,6 +1,6 @@
-"""Plans the removals and restores with which a rollback gives a project a recorded set of containers. Pure.
+"""Plans which objects a rollback removes and restores, so that a project gets its earlier containers back. Pure.
 
-The plan depends only on the present state, so after a crash it consists of the steps that are left.
+The plan is computed from the present state alone. After a crash, planning again gives the remaining steps.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from engine.projections.views import Views
 
 
 class Removals(msgspec.Struct, frozen=True, kw_only=True):
-    """The objects that a rollback stops or removes before it restores the wanted members.
+    """The objects that a rollback stops or removes before it restores the earlier containers.
 
     Attributes:
         stop: The containers to stop.
@@ -59,12 +59,12 @@ def to_restart(rollback: Rollback, views: Views) -> set[str]:
 def removals(
     scope: str, wanted: Sequence[Member], others: Sequence[Member], restart: Collection[str], views: Views
 ) -> Removals:
-    """Plan the first half of a rollback.
+    """Plan the first half of a rollback: which containers to stop, and which containers and networks to remove.
 
     Args:
         scope: The project.
-        wanted: The members that it is to have.
-        others: The members that they replace.
+        wanted: The containers that the project is to have afterwards.
+        others: The containers that the wanted ones replace.
         restart: The ids of containers that must stop even if they stay.
         views: The existing objects.
     """
@@ -117,7 +117,7 @@ def _has(attachments: Sequence[NetworkAttachment], network: NetworkState) -> boo
 
 
 def changed_networks(wanted: Sequence[Member], views: Views) -> set[str]:
-    """Return the names of the members' networks that were created again with other settings."""
+    """Return the names of the networks of these containers that have since been recreated with other settings."""
 
     def requested(settings: NetworkSettings) -> object:
         labels = {key: value for key, value in settings.labels.items() if not key.startswith(COMPOSE)}
@@ -130,7 +130,10 @@ def changed_networks(wanted: Sequence[Member], views: Views) -> set[str]:
 
 
 def restores(wanted: Sequence[Member], views: Views) -> tuple[KeptState, ...]:
-    """Plan the second half of a rollback: the records to restore, without starts and without tags.
+    """Plan the second half of a rollback: return the undo records of the objects to restore.
+
+    These are the `wanted` containers that were removed, and their missing volumes, images and networks. Starting
+    containers and moving tags are not part of this step.
 
     Raises:
         Rejected: CONFLICT if undo has not kept a container, a volume or an image, or if a name is taken.
@@ -170,5 +173,8 @@ def _record_for(member: Member, key: ObjectKey, records: Mapping[ObjectKey, Kept
 
 
 def must_run(member: Member, state: ContainerState) -> bool:
-    """Return whether a rollback starts the container if it is stopped. A job runs again if its last run has failed."""
+    """Return whether a container should be started after a rollback.
+
+    That is so if it ran before the upgrade. It is also so for a job that had succeeded then, but is not completed now.
+    """
     return member.was_up or (member.baseline is Baseline.SUCCEEDED and not has_completed(state))

@@ -1,4 +1,7 @@
-"""Tracks since when each tag of a project has had its digest in the registry, for `--min-age`. Pure."""
+"""Tracks for how long each image tag of a project has pointed to the same digest in its registry. Pure.
+
+`docker upgrade --min-age` uses this to skip images that are too new.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,11 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 def answer_of(result: str | Problem, last: Sighting | None, now_ns: int) -> Answer:
-    """Combine a registry's digest for a tag, or its problem, with the last sighting of that tag."""
+    """Return a tag's digest and since when it has had it, from a registry's reply (`result`).
+
+    `last` is what the previous check recorded for the tag. If the registry is unreachable, the digest in `last` is
+    used.
+    """
     if not isinstance(result, Problem):
         return Answer(digest=result, since=last.since if last and last.digest == result else now_ns, at=now_ns)
     if last and result is Problem.UNREACHABLE:
@@ -52,7 +59,7 @@ def answer_of(result: str | Problem, last: Sighting | None, now_ns: int) -> Answ
 def sightings_after(
     answers: Mapping[str, Answer], before: Mapping[str, Sighting], names: Collection[str], running: Collection[str]
 ) -> dict[str, Sighting]:
-    """Return the record after a check.
+    """Return the updated record of each image tag's digest and its age, after the registries were asked.
 
     Args:
         answers: The answers of the registries, by the names of images.
@@ -74,6 +81,6 @@ def pinned(name: str, digest: str) -> str:
 
 
 def digests_of(image_ids: Iterable[ImageID], images: Images) -> dict[str, ImageID]:
-    """Return these images by the digests that they have had in registries."""
+    """Map each digest that one of these images has had in a registry to the image's id."""
     states = filter(None, map(images.get, image_ids))
     return {source.partition("@")[2]: state.image_id for state in states for source in sorted(images.sources_of(state))}

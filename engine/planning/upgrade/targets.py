@@ -15,11 +15,11 @@ from engine.projections.views import Views
 
 
 def default_target(state: UpgradeState, *, with_data: bool = False) -> Upgrade | None:
-    """Return the upgrade that `docker rollback` takes back without `--to`, or None.
+    """Return the upgrade that `docker rollback` reverts if `--to` is not given, or None.
 
-    That is normally the newest upgrade that was not taken back, with two exceptions. While the project is broken by
-    failed upgrades, it is the first of those. And `--with-data` after a rollback without data chooses that rollback's
-    upgrade again, to restore its data too.
+    That is normally the newest upgrade that has not been reverted. There are two exceptions. If failed upgrades have
+    left the project broken, it is the first of them. If an upgrade was rolled back without its data, `--with-data`
+    chooses the same upgrade again, to restore the data too.
     """
     if with_data and (unrestored := state.numbered(state.unrestored)):
         return unrestored
@@ -37,7 +37,11 @@ def protected(state: UpgradeState) -> list[Upgrade]:
 
 
 def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) -> list[Command]:
-    """Return the commands that drop the oldest upgrades beyond the limit, or all of a project that has expired."""
+    """Return the commands that forget a project's old upgrades, which can then no longer be rolled back.
+
+    The oldest are forgotten when there are more than the configured number. All are forgotten some time after the
+    project's containers were removed (`expiry_of`).
+    """
     if state.is_locked:
         return []
     if (expires_at := expiry_of(state, views, config)) is not None and expires_at <= now_ns:
@@ -49,10 +53,10 @@ def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) 
 
 
 def expiry_of(state: UpgradeState, views: Views, config: DaemonConfig) -> int | None:
-    """Return when the upgrades of a removed project expire, in ns. That is when undo forgets its last removal.
+    """Return when the engine forgets the upgrade history of a removed project, as a timestamp in ns.
 
-    Return None if they do not expire: the project still has containers, or its last upgrade has failed and may have
-    damaged data that still exists.
+    That happens when the project's newest undo record expires. Return None if the history must stay: the project still
+    has containers, or its last upgrade has failed and may have damaged data that still exists.
     """
     if has_containers(state, views):
         return None
@@ -71,14 +75,18 @@ def has_containers(state: UpgradeState, views: Views) -> bool:
 
 
 def protected_members(state: UpgradeState) -> Iterator[Member]:
-    """Yield the containers from before the protected upgrades, and those of a rollback in progress."""
+    """Yield the containers that must stay restorable for `docker rollback`, even if the disk is full.
+
+    These are the containers from before each upgrade that `protected` returns. During a rollback, both the containers
+    that it restores and those that it replaces are included.
+    """
     yield from (member for upgrade in protected(state) for member in upgrade.members)
     if state.rollback is not None:
         yield from (*state.rollback.wanted, *state.rollback.former)
 
 
 def protected_objects(views: Views) -> set[ObjectKey]:
-    """Return the objects that undo must keep, however little space is free."""
+    """Return the objects that undo must keep even if the disk is full, because `docker rollback` may need them."""
     return objects_of(member for state in views.upgrades for member in protected_members(state))
 
 
@@ -124,7 +132,7 @@ def objects_of(members: Iterable[Member]) -> set[ObjectKey]:
 
 
 def records_of(objects: set[ObjectKey], views: Views) -> dict[ObjectKey, KeptState]:
-    """Return the last removal of each object, except for volumes and images that exist again."""
+    """Return the newest undo record of each of these objects. Volumes and images that exist again are left out."""
     records = {}
     for record in views.kept.listed() if objects else ():
         removed = record.removed
@@ -151,7 +159,10 @@ def projects_needing(views: Views) -> dict[str, str]:
 
 
 def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[str]:
-    """Yield a warning for each removed project whose snapshots go when undo forgets these records."""
+    """Yield a warning for each project whose upgrade snapshots would no longer be kept without these undo records.
+
+    That happens if the project has no containers, and these are its last undo records.
+    """
     forgotten = {record.kept_id for record in records}
     for state in views.upgrades:
         is_ending = not has_containers(state, views) and views.kept.of_scope(state.scope).keys() <= forgotten

@@ -132,7 +132,7 @@ class WantedImages:
         return self._by_digest.get(digest) or (image.image_id if image else digest)
 
     def runs(self, service: str, name: str) -> bool:
-        """Return whether a service already has the image that a name means."""
+        """Return whether a service already runs or mounts the image to which `name` resolves in this upgrade."""
         return self.id_of(name) in self.deployed.get(service, ())
 
     def to_ask(self, services: Iterable[str]) -> set[str]:
@@ -156,7 +156,10 @@ class WantedImages:
         return [(name, answers[name]) for name in sorted(self._request.services[service].images & answers.keys())]
 
     def pins(self, service: str) -> dict[str, str]:
-        """Return the names of a service's images that have answers, each with the name by which it is pulled."""
+        """Map each image name of a service to the same name with a digest (`@sha256:...`) in place of its tag.
+
+        Only names for which a registry has reported a digest are included. The upgrade pulls exactly those digests.
+        """
         return {name: pinned(name, answer.digest) for name, answer in self.answers(service) if answer.digest}
 
     def pulled(self, service: str) -> set[str]:

@@ -74,7 +74,10 @@ def has_data_of_slot(container: ContainerState, task_name: str) -> bool:
 def task_files(
     task_id: TaskID, spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned
 ) -> list[tuple[FileTarget, bytes]]:
-    """Return the secrets and configs, each with its absolute path as its name. Raises Rejected."""
+    """Return the target and the content of each secret and config file of a task. Raises Rejected.
+
+    Each target's `name` is the absolute path in the container, such as `/run/secrets/password`.
+    """
     items = {
         ref.id: assigned.get(FileItem, ref.id) or assigned.get(FileItem, provided_key(ref.id, task_id))
         for ref in spec.container.references
@@ -131,9 +134,9 @@ def with_addresses(config: EndpointConfig, addresses: Sequence[str]) -> Endpoint
 
 
 def has_other_addresses(container: ContainerState, task: TaskState) -> bool:
-    """Whether a container has other addresses than its task has now.
+    """Whether a task's container was created with IP addresses that differ from those the task has now.
 
-    That happens if a restore from a backup has undone the assignment for which the container was created.
+    That happens if the swarm is restored from a backup that was made before the task got its first addresses.
     """
     configured = {ipam.ipv4_address for network in container.networks if (ipam := network.config.ipam_config)}
     return bool(configured) and any(addresses[0] not in configured for addresses in task.addresses.values())

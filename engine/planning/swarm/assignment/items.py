@@ -114,7 +114,8 @@ class PortsItem(_Item, frozen=True, kw_only=True):
         former_targets: For each older revision and place, the target port if it differs from the current one; 0 if that
             revision does not publish the port.
         serving_at: Like `serving`, for each place in `former_targets`. At those places it applies instead of `serving`.
-        draining: See `BackendsItem`.
+        draining: The tasks that are to be stopped, but keep running until all nodes have taken them out of their load
+            balancers.
     """
 
     ports: tuple[PortConfig, ...]
@@ -166,7 +167,7 @@ def provided_key(secret_id: str, task_id: str) -> str:
 
 
 class Assigned:
-    """The items that a node has."""
+    """Everything that the managers have assigned to one node, such as its tasks, secrets and networks."""
 
     def __init__(self, items: Mapping[str, AnyItem]) -> None:
         self.items = items
@@ -188,5 +189,5 @@ class Assigned:
         return {task_id for item in balancers for task_id in item.draining}
 
     def awaited(self) -> list[tuple[str, str]]:
-        """Return (secret id, task id) for each value that a plugin has still to give."""
+        """Return (secret id, task id) for each secret whose value a secret plugin has not yet provided for a task."""
         return [key.partition(".")[::2] for key, item in self.all(FileItem).items() if item.is_awaited]

@@ -1,4 +1,7 @@
-"""A node's share of the swarm's networks, from its assignments: names, virtual addresses, tunnels and the mesh."""
+"""Computes a node's part of the swarm's networking from what the managers have assigned to it.
+
+That covers DNS names, the virtual addresses of services, tunnels to other nodes, and the routing mesh.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ class NamePriority(enum.IntEnum):
 
 
 class OverlayName(NamedTuple):
-    """A name on an overlay network. Without addresses it is only reserved."""
+    """A DNS name on an overlay network, with its addresses. A name without addresses is only reserved."""
 
     name: str
     addresses: tuple[str, ...]
@@ -125,9 +128,10 @@ def _mac_of(member: Backend | ContainerAttachment) -> str:
 
 
 def plan_overlays(assigned: Assigned, local: Networks, rolls: Mapping[str, Roll]) -> list[OverlayPlan]:
-    """Return a plan for each assigned overlay network that already exists locally on this node.
+    """Return the DNS names and virtual addresses of each assigned overlay network that already exists on this node.
 
-    `rolls` has, by network id, the addresses that the nodes have reported in a roll call (see `Roll`).
+    `rolls` has, for each network id, the addresses of the running containers as the nodes themselves have reported
+    them.
     """
     services: dict[str, list[BackendsItem]] = {}
     for item in assigned.all(BackendsItem).values():

@@ -52,7 +52,10 @@ class AddressBook:
         self._cursors: dict[str, str] = {}
 
     def take(self, owner: str, network_ids: Iterable[str], requested: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
-        """Return addresses for a task, service or attachment, on the networks that span nodes. Raises Rejected."""
+        """Allocate addresses for a task, a service or an attached container, and return them by network id.
+
+        Networks without swarm-wide address pools, such as `host`, are skipped. Raises Rejected.
+        """
         addresses: dict[str, tuple[str, ...]] = {}
         for network in (self._views.networks.find(key) for key in network_ids if key not in NODE_NETWORKS):
             if network.awaits_plugins:
@@ -82,7 +85,7 @@ class AddressBook:
 def free_address(
     pools: Sequence[Pool], taken: Collection[str], chosen: str, cursors: Mapping[str, str]
 ) -> tuple[Pool, str]:
-    """Return a free address and its pool, as `next_in_pools` does. Raises Rejected.
+    """Return the requested address or the next free one, together with its pool. Raises Rejected.
 
     `chosen` is a requested address, or "" for any. It may come from another node, so an IPv6 zone (`%eth0`) is refused.
     """
@@ -142,7 +145,10 @@ def _allocate_ports(views: SwarmViews, service: ServiceState) -> tuple[PortConfi
 
 
 def plan_attachments(views: SwarmViews, network: SwarmNetworkState) -> tuple[Command, ...]:
-    """Give addresses to the network's new attachments, and release those of nodes that have left or were removed."""
+    """Return the commands that give addresses to standalone containers which are joining a swarm network.
+
+    The commands also release the addresses of containers whose node has left the swarm or was removed.
+    """
     book = AddressBook(views)
     commands: list[Command] = []
     macs = {attachment.mac_address for attachment in network.attachments.values() if attachment.addresses}
@@ -221,7 +227,7 @@ def plan_withdrawals(views: SwarmViews, network: SwarmNetworkState) -> tuple[Com
 
 
 def plan_numbers(views: SwarmViews, now: int) -> tuple[Command, ...]:
-    """Give each new node the lowest free number, by which the routing mesh knows it."""
+    """Give each new node the lowest free node number. The routing mesh identifies nodes by these numbers."""
     taken = {node.number for node in views.nodes}
     free = (number for number in itertools.count(1) if number not in taken)
     return tuple(NumberNode(node_id=node.id, at=now, number=next(free)) for node in views.nodes if not node.number)

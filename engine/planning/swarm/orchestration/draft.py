@@ -83,11 +83,14 @@ def _task_settings(revision: Revision) -> object:
 
 
 class Draft:
-    """The commands of one plan, and the service and tasks as they would be afterwards.
+    """A transaction that is being planned for one swarm service.
+
+    It collects commands, and shows the service and its tasks as they would be after those commands.
 
     Attributes:
-        now: The time of the plan, in ns since the epoch. It is only recorded: periods are measured by the stopwatch.
-        due_at: The earliest reading of the stopwatch that a planner waits for; 0 if there is none.
+        now: The time of the plan, in ns since the epoch. It is only recorded. Durations are measured with a
+            monotonic clock, the stopwatch.
+        due_at: The stopwatch time at which the service must be planned again; 0 if no planner waits for a time.
         lacks_resources: Whether the service waits for something that another service may release.
     """
 
@@ -123,11 +126,17 @@ class Draft:
         return [task for slot in self.slots.values() for task in slot.values()]
 
     def wanted(self, slot: str) -> list[TaskState]:
-        """Return the slot's tasks that should run: one, or two while the new one starts first."""
+        """Return the tasks that should run in a slot (one replica of the service).
+
+        That is normally one task. There are two while a replacement starts before the old task stops (`start-first`).
+        """
         return [task for task in self.slots.get(slot, {}).values() if task.is_wanted]
 
     def staying(self, slot: str) -> list[TaskState]:
-        """Return the slot's wanted tasks, without those that only wait for a successor."""
+        """Return the tasks that should run in a slot (one replica), except those that are about to be replaced.
+
+        A task on a drained node is left out if it only keeps serving until its replacement runs.
+        """
         return [task for task in self.wanted(slot) if not self.awaits_successor(task)]
 
     def awaits_successor(self, task: TaskState) -> bool:
@@ -143,7 +152,7 @@ class Draft:
         return is_drained and task.serves and not task.volumes
 
     def newest(self, slot: str) -> TaskState | None:
-        """Return the slot's last task, unless that is being removed."""
+        """Return the newest task of a slot (one replica); None if there is none, or if it is being removed."""
         task = next(reversed(self.slots.get(slot, {}).values()), None)
         return task if task is not None and task.desired is not Phase.REMOVE else None
 
@@ -151,12 +160,15 @@ class Draft:
         return self.service.revisions[task.revision].spec
 
     def may_fill(self, slot: str) -> bool:
-        """Whether the slot can get a new task now."""
+        """Whether a slot (one replica) can get a new task now. For a global service, its node must be eligible."""
         spec = self.service.spec
         return not spec.mode.is_global or is_eligible(self.views.nodes.get(slot), spec.placement)
 
     def limited(self, items: Iterable[T]) -> Iterator[T]:
-        """Yield items until the loop over them has added STEP_COMMANDS commands."""
+        """Yield items, but stop once the caller's loop has added STEP_COMMANDS commands to the draft.
+
+        That keeps a transaction small. A later plan handles the remaining items.
+        """
         limit = len(self._commands) + STEP_COMMANDS
         return itertools.takewhile(lambda _: len(self._commands) < limit, items)
 
@@ -185,7 +197,7 @@ class Draft:
         return left_ns <= 0
 
     def watched_ns(self, task: TaskState) -> int:
-        """Return for how long an ended task was seen running (`ran_ns`), counting only the current leader's term."""
+        """Return how long an ended task was seen running, without the time before the current leader was elected."""
         return min(self.ran_ns(task), self._led_ns - self.age_ns(task.id, task.seen_at))
 
     def if_recent(self, task: TaskState, at: int, window_ns: int) -> int | None:
@@ -205,10 +217,10 @@ class Draft:
             self._commands.append(command)
 
     def create(self, slot: str, desired: Phase, origin: TaskOrigin) -> None:
-        """Make a task of the current spec.
+        """Add the command that creates a task in a slot (one replica), from the service's current spec.
 
-        Its id follows from its number and the time. The number alone would repeat after a restore from a backup, and a
-        node would take the task for one that it has already run.
+        The task's id is a hash of the service, a serial number and the time. The serial number alone would repeat after
+        a restore from a backup, and a node would mistake the task for one that it has already run.
         """
         self._new_tasks += 1
         service = self.service
@@ -238,7 +250,7 @@ class Draft:
         self.apply(task.slot, ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=seen))
 
     def apply(self, slot: str, command: TaskCommands) -> None:
-        """Add the command if it changes its task."""
+        """Apply a command to the draft's copy of a task, and add it to the transaction unless it changes nothing."""
         slot_tasks = self.slots[slot]
         task_id = command.task_id
         if events := tasks.decide(slot_tasks[task_id], command):

@@ -1,4 +1,4 @@
-"""Takes tasks from nodes that are lost, drained, or no longer satisfy their constraints."""
+"""Shuts down tasks whose node is lost or drained, or no longer satisfies their placement constraints."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ MASS_FAILURE_NS = 300 * SECOND_NS
 
 
 def evict(draft: Draft) -> None:
-    """Shut down the tasks that cannot stay where they are. slots.py replaces them."""
+    """Shut down the tasks that cannot stay on their nodes, for example because a node is down or drained.
+
+    The replacements are created later, in slots.py.
+    """
     spec = draft.service.spec
     respites = _respites(draft)
     for task in draft.limited(draft.tasks):
@@ -80,11 +83,13 @@ def _may_return(draft: Draft, task: TaskState) -> bool:
 
 
 def settle_evictions(draft: Draft) -> None:
-    """Take back or confirm the provisional shutdowns of tasks on nodes that seemed lost.
+    """Confirm or cancel the shutdown of tasks whose node seemed to be lost.
 
-    If the node is back and the task's replacement has no node yet, the task stays and the replacement is removed. The
-    shutdown becomes final if the replacement has a node, or if the node is back but the task is outdated or may not
-    stay there.
+    Such a shutdown is provisional at first, because the task may still be running. It is cancelled if the node comes
+    back before the task's replacement is assigned to a node. The replacement is then removed.
+
+    The shutdown becomes final once the replacement is assigned. It also becomes final if the node is back, but the task
+    is outdated or no longer allowed there.
     """
     for task in draft.limited(task for task in draft.tasks if task.provisional and task.occupies):
         successors = [other for other in draft.slots[task.slot].values() if other.serial > task.serial]
@@ -130,9 +135,10 @@ def is_lost(draft: Draft, node: NodeState | None) -> bool:
 
 
 def end_unattended(draft: Draft) -> None:
-    """Mark tasks as ended that should stop, but have no node that could report it: none at all, or a lost one.
+    """Mark tasks as ended if they should stop, but no node can report that they have.
 
-    On a lost node, that happens only after `ORPHANED_NS`, unless the task is to be removed.
+    Such a task was never assigned to a node, or its node is removed or lost. On a lost node, the task is marked only
+    after `ORPHANED_NS`, unless it is to be removed.
     """
     for task in draft.limited(draft.tasks):
         if task.is_wanted or task.has_ended:

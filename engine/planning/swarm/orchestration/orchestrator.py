@@ -56,7 +56,7 @@ class _Idle(msgspec.Struct, frozen=True):
 
 
 class Orchestrator:
-    """Runs the planners, and skips each service whose inputs have not changed since its last empty plan."""
+    """Runs the swarm leader's planners. It skips a service that needed nothing last time, if nothing has changed."""
 
     def __init__(self, views: SwarmViews, led_since: int = 0) -> None:
         """`led_since` is the reading of the stopwatch at the start of the leader's term."""
@@ -66,13 +66,14 @@ class Orchestrator:
 
     @property
     def due_at(self) -> int:
-        """The reading of the stopwatch at which the next round is needed if no event comes before; 0 for never."""
+        """The time on the monotonic stopwatch at which to plan again even if no event arrives; 0 for never."""
         return min((idle.due_at for idle in self._idle.values() if idle.due_at), default=0)
 
     def round(self) -> Iterator[tuple[str, Callable[[int], tuple[Command, ...]]]]:
-        """Yield each stream with its planner, a function of the current time.
+        """Yield the steps of one planning round, each as a name such as `service:ID` and a function.
 
-        The caller must execute the commands of one planner before it takes the next.
+        The function takes the current time and returns commands. The caller must execute them before it takes the next
+        step.
         """
         views = self._views
         self._idle = {key: idle for key, idle in self._idle.items() if views.services.get(key)}

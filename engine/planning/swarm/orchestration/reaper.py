@@ -1,4 +1,4 @@
-"""Removes ended tasks beyond the history limit, revisions without tasks, and services without tasks."""
+"""Cleans up after swarm services: old tasks, unused revisions of specs, and removed services with no task left."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from engine.planning.swarm.orchestration.rolling import delays_update
 
 
 def reap(draft: Draft) -> None:
-    """Remove old tasks and the revisions that no task uses.
+    """Remove a service's ended tasks beyond the history limit, and the revisions of its spec that no task uses.
 
-    The newest task of a slot always stays, because it records whether the restart policy has given up. So does a
-    task from which an update measures its delay.
+    The limit spares the newest task of each slot (replica), which records whether the restart policy has given up. It
+    also spares a task if a rolling update still measures its delay from that task's start.
     """
     swarm = draft.views.swarm
     service = draft.service

@@ -1,6 +1,7 @@
-"""Replaces tasks that have ended, as their restart policy says, and lets replacements start.
+"""Replaces tasks that have ended, as their restart policy says, and lets the replacements start.
 
-Each task inherits the attempts of its slot, so neither a new leader nor the reaper makes the swarm forget them.
+Each new task carries the earlier restart attempts of its slot (replica). So they are not forgotten when the leader
+changes or old tasks are removed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ PREDECESSOR_NS = 60 * SECOND_NS
 def restart_ended(draft: Draft) -> None:
     """Replace the tasks that have ended, as the restart policy says.
 
-    A completed task of a job stays wanted: it is the record of its completion.
+    A job's completed task is not replaced. It stays as the record that this part of the job is done.
     """
     is_job = draft.service.spec.mode.is_job
     for task in draft.limited(draft.tasks):
@@ -98,7 +99,7 @@ def is_in_crash_loop(task: TaskState, stopwatch: Stopwatch) -> bool:
 
 
 def is_backed_off(task: TaskState) -> bool:
-    """Whether a task that is to run was made with a longer delay, because of the crashes before it."""
+    """Whether a task that should run got a longer restart delay, because its predecessors crashed repeatedly."""
     return task.is_wanted and not task.has_ended and task.origin.crashes > CRASHES_WITHOUT_BACKOFF
 
 
@@ -108,7 +109,7 @@ def _backoff_ns(crashes: int) -> int:
 
 
 def start_ready(draft: Draft) -> None:
-    """Let a prepared task start when its delay is over and the earlier tasks of its slot have stopped."""
+    """Let each prepared task start once its restart delay is over and the tasks that it replaces have stopped."""
     for task in draft.limited(draft.tasks):
         if task.desired is not Phase.READY or task.has_ended or not _is_due(draft, task):
             continue

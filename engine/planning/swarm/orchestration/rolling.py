@@ -47,7 +47,10 @@ def _outdated_slots(draft: Draft) -> list[str]:
 
 
 def watch_update(draft: Draft) -> None:
-    """Begin an update if one is needed, and act on its failures. Runs before failed tasks are replaced."""
+    """Begin a rolling update if tasks are outdated, and pause it or roll it back if too many new tasks fail.
+
+    This must run before failed tasks are replaced.
+    """
     service = draft.service
     progress = draft.service.update
     if service.spec.mode.is_job:
@@ -124,7 +127,7 @@ def delays_update(draft: Draft, task: TaskState) -> bool:
 
 
 def advance_update(draft: Draft) -> None:
-    """Update the next slots, or complete the update."""
+    """Replace the next batch of outdated tasks in a rolling update, or mark the update as completed."""
     if draft.service.spec.mode.is_job:
         return
     _make_way(draft)

@@ -32,7 +32,7 @@ FAILURES_MAX = 5
 
 
 class Candidate:
-    """A node during one plan.
+    """A node that the scheduler considers for a service's tasks, with its current load.
 
     Args:
         claimed: The resources that tasks have reserved on it.
@@ -149,7 +149,7 @@ class Needs:
         return claims
 
     def explain(self, candidates: Iterable[Candidate]) -> str:
-        """Return which filter has refused how many nodes."""
+        """Return the `no suitable node (...)` message, which says how many nodes were refused for each reason."""
         refusals = Counter(outcome for candidate in candidates if isinstance(outcome := self.claims_on(candidate), str))
         parts = [
             template.replace("{}", "1 node" if count == 1 else f"{count} nodes", 1)
@@ -191,7 +191,7 @@ class SpreadTree:
 
 
 def schedule(draft: Draft) -> None:
-    """Allocate the service's endpoint, then give each pending task a node and addresses."""
+    """Give the service its published ports and virtual IPs, then give each pending task a node and addresses."""
     book = AddressBook(draft.views)
     unplaceable: set[TaskID] = set()
     try:

@@ -1,6 +1,7 @@
-"""Gives a service the slots that its mode asks for, and each of them a task.
+"""Keeps the right number of tasks for a service: one in each of its slots.
 
-A slot is a replica, a completion of a job, or in the global modes a node. Each change of a job's spec runs it again.
+A slot is one replica of a replicated service, one required completion of a job, or one node of a global service. A job
+runs again whenever its spec changes.
 """
 
 from __future__ import annotations

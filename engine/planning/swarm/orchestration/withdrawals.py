@@ -16,7 +16,10 @@ Confirmations = Mapping[NodeID, Collection[TaskID]]
 
 
 def withdrawn_tasks(views: SwarmViews, confirmations: Confirmations) -> list[TaskID]:
-    """Return the draining tasks that every ready node with a rule for them has confirmed."""
+    """Return the tasks that can now be stopped, because no load balancer sends them new connections any more.
+
+    Every ready node that balances connections to a task must have confirmed that it has taken the task out.
+    """
     ready = {node.id for node in views.nodes if node.status is NodeStatus.READY}
 
     @functools.cache
