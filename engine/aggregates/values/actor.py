@@ -1,4 +1,7 @@
-"""Who caused an event: the record behind the text in `Cause.actor`, and the conversion in both directions."""
+"""Describes who caused an event, and converts that description to and from the text in the event log.
+
+The log stores the text in `Cause.actor`. For example, `tls:carol` is a client whose certificate has the name carol.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ class ActorKind(enum.Enum):
 
 
 class Actor(msgspec.Struct, frozen=True, kw_only=True):
-    """A client, or a part of the engine. The fields from `uid` on describe a local process, as far as it is known.
+    """The client, or the part of the engine, that caused an event.
+
+    The fields from `uid` on describe a client that is a process on this host, as far as the facts are known.
 
     Attributes:
         name: The host of a TCP client, the common name of a certificate, a reactor's name, a node's id, or any text.
@@ -37,7 +42,7 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
         is_unidentified: The engine could not tell whether the process runs in a container.
         login: The user who logged in, if that differs from the process's user, as with sudo.
         parent: The script or program that has run the process.
-        exe: The path of its program.
+        exe: The path of the process's executable.
         forwarded_for: The client address on whose behalf the process says it acts. The engine does not verify it.
     """
 
@@ -58,20 +63,27 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def container(self) -> str:
-        """The name of its container, or the short id if that has none; "" if no container is known."""
+        """The name of the container in which the client process runs.
+
+        If the name is unknown, this is the container's short id. It is "" if no container is known.
+        """
         return self.container_name or self.container_id
 
     @property
     def program(self) -> str:
         """The file name of the process's executable, such as `docker`, or "".
 
-        The kernel's suffix ` (deleted)` is removed. Its space is escaped in current logs, and unescaped in older ones.
+        If the file was deleted, the kernel appends ` (deleted)` to its path. That suffix is removed here, also in the
+        escaped form that current event logs use.
         """
         return (self.exe or "").removesuffix(r"\x20(deleted)").removesuffix(" (deleted)").rpartition("/")[2]
 
 
 def format_actor(actor: Actor) -> str:
-    """Return the text that the log stores. The values of a process's fields must not contain spaces."""
+    """Return the text that stands for an actor in the event log, such as `tls:carol` or `uid=0 gid=0 pid=412`.
+
+    Spaces separate the fields of a process, so the values of these fields must not contain spaces.
+    """
     if actor.kind is not ActorKind.PROCESS:
         return f"{actor.kind.value}{actor.name}" + (f":{actor.port}" if actor.port else "")
     container = f"{actor.container_name}:{actor.container_id}" if actor.container_id else None
@@ -91,7 +103,10 @@ def format_actor(actor: Actor) -> str:
 
 @functools.lru_cache(maxsize=256)
 def parse_actor(text: str) -> Actor:
-    """Return the record for a stored text. One of an unknown form has the kind OTHER."""
+    """Parse an actor's text from the event log, such as `tls:carol`.
+
+    A text of an unknown form gives an actor of the kind OTHER, whose name is the whole text.
+    """
     kind = next(kind for kind in ActorKind if text.startswith(kind.value))
     rest = text.removeprefix(kind.value)
     if kind is ActorKind.TCP and ":" in rest:

@@ -16,17 +16,23 @@ VALUES_MAX = 250_000
 
 
 def count_values(body: bytes) -> int:
-    """Return an upper bound of the number of values, without decoding. Punctuation in strings counts too."""
+    """Return an upper bound of the number of values in a JSON document, without decoding it.
+
+    It counts commas and opening brackets, including those inside strings.
+    """
     return 1 + body.count(b",") + body.count(b"[") + body.count(b"{") - body.count(b"{}")
 
 
 def decode(body: bytes) -> Any:
-    """Decode a document to plain values. Raises as `decode_as`."""
+    """Decode a JSON document to plain dicts, lists and scalars.
+
+    Raises msgspec.DecodeError if the document is malformed, or if it may have more than `VALUES_MAX` values.
+    """
     return decode_as(body, object)
 
 
 def decode_as(body: bytes, kind: type[T], values_max: int = VALUES_MAX) -> T:
-    """Decode a document to a type.
+    """Decode a JSON document to the type `kind`, after checking that it has at most `values_max` values.
 
     Raises:
         msgspec.DecodeError: It has too many values. Other errors are those of `msgspec.json.decode`.

@@ -13,23 +13,27 @@ from engine.lib.printable import printable
 
 
 class Severity(enum.Enum):
-    """With an error, containers or requests fail now. With a warning, something was lost or will fail soon."""
+    """How serious a problem of the engine is.
+
+    An error means that containers or requests fail now. A warning means that something was lost or will fail soon.
+    """
 
     WARNING = "warning"
     ERROR = "error"
 
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True):
-    """One problem. Kind and subject identify it.
+    """A current problem of the engine, its host or its swarm, which is reported to users.
 
-    Its texts may quote an image or a container, so their control characters are escaped.
+    `kind` and `subject` together identify the problem. The texts may quote output of an image or a container, so their
+    control characters are escaped.
 
     Attributes:
         kind: A word from the table in docs/reference/monitoring.md.
         subject: The path, container, plugin or node that it is about, or "".
         cause: What is wrong, as a sentence without its full stop.
         remedy: What to do, as full sentences.
-        since: When it was first noticed, in ns. Checks leave it 0.
+        since: When the problem was first noticed, in ns. The code that detects a problem leaves it 0.
         stops_containers: Whether no container can start meanwhile. A node of a swarm then gets no tasks.
         revision: A number that changes when the problem gets a different cause. The condition is then raised again.
     """
@@ -62,7 +66,10 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def same_conditions(first: Iterable[Condition], second: Iterable[Condition]) -> bool:
-    """Whether two lists have the same problems. Causes are not compared, because their figures may keep changing."""
+    """Return whether two lists have the same problems, judged by kind, subject and severity.
+
+    The `cause` texts are not compared, because they may contain figures that keep changing.
+    """
     return {(condition.key, condition.severity) for condition in first} == {
         (condition.key, condition.severity) for condition in second
     }

@@ -9,7 +9,7 @@ import msgspec
 
 
 class DataFolder(enum.StrEnum):
-    """A folder of the data root that holds the files of objects."""
+    """A top-level folder of the engine's data directory, such as `volumes` or `layers`."""
 
     BUILDS = "builds"
     CACHE_MOUNTS = "cache-mounts"
@@ -39,11 +39,11 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"a link to the file system at {self.link_disk}" if self.link_disk else "a mount"
 
     def is_lost(self, present: Placement | None) -> bool:
-        """Return whether the disk that this placement recorded is no longer mounted.
+        """Return whether the disk that held this path when the placement was recorded is no longer mounted.
 
-        `present` is the path's placement now, or None if the path is neither a mount point nor a link any more, which
-        counts as lost. A link's disk is also lost if the link's target is now on a file system that is mounted further
-        up.
+        `present` describes the path as it is now. It is None if the path is no longer a mount point or a symbolic link,
+        and then the disk counts as lost. The disk also counts as lost if a link's target was on a file system mounted
+        at `/mnt/big`, for example, and is now on one that is mounted further up, such as `/`.
         """
         if present is None:
             return True

@@ -1,4 +1,4 @@
-"""One difference between the log and the machine."""
+"""Describes drift: a difference between the state that the event log records and what really exists on the host."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 
 
 class Deviation(enum.Enum):
-    """How the machine differs from the log.
+    """The way in which an object on the host differs from what the event log records.
 
     Attributes:
         MISSING: In the log, but not on the machine.
@@ -23,15 +23,18 @@ class Deviation(enum.Enum):
 
 
 class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One difference. Kind and subject identify it.
+    """One difference between the event log and the host, such as a network whose bridge is missing.
+
+    `kind` and `subject` together identify the difference.
 
     Attributes:
         kind: `bridge`, `veth`, `published port` and so on.
         subject: The object's name on the machine.
-        owner: The id of its owner in the log; "" if it has none.
+        owner: The id of the container, network or other object in the log to which it belongs; "" if there is none.
         details: A description for people.
         remedy: What the user must do if the engine cannot repair it.
-        needs_consent: The repair gives up data, so it is made only if a person names the subject.
+        needs_consent: The repair deletes data or accepts its loss. It is therefore made only if a person names the
+            subject, as in `ishmaeld doctor --repair SUBJECT`.
     """
 
     kind: str
@@ -61,7 +64,10 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for one difference. `error` is "" if it was repaired, and None if no repair was attempted."""
+    """A difference between the event log and the host, together with the result of repairing it.
+
+    `error` is None if no repair was attempted, "" if the repair succeeded, and otherwise the reason why it failed.
+    """
 
     difference: Difference
     error: str | None = None

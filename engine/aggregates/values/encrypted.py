@@ -16,7 +16,8 @@ class EncryptedValue(msgspec.Struct, frozen=True, kw_only=True):
     """A value encrypted with AES-256-GCM.
 
     Attributes:
-        owner: The stream whose key encrypts it (`container:<id>`). It is also the associated data.
+        owner: The event stream whose key encrypts the value, such as `container:<id>`. This text is also GCM's
+            associated data.
         box: The nonce of 12 bytes, then the ciphertext with its tag.
     """
 

@@ -44,12 +44,18 @@ def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...
 
 
 def included_paths(labels: Mapping[str, str]) -> list[str]:
-    """Return the paths in a container that its label `ishmael.snapshot` includes."""
+    """Return the paths that a container's label `ishmael.snapshot` asks to include in snapshots.
+
+    They are paths inside the container. For the value `/data,-/media`, the result is `["/data"]`.
+    """
     return [entry for entry in _snapshot_entries(labels) if not entry.startswith("-")]
 
 
 def excluded_paths(labels: Mapping[str, str]) -> list[str]:
-    """Return the paths that a container's label `ishmael.snapshot` excludes, as `-PATH`."""
+    """Return the paths that a container's label `ishmael.snapshot` asks to leave out of snapshots.
+
+    They are written with a leading minus. For the value `/data,-/media`, the result is `["/media"]`.
+    """
     return [entry.removeprefix("-") for entry in _snapshot_entries(labels) if entry.startswith("-")]
 
 

@@ -152,7 +152,7 @@ def privileges(config: PluginConfig) -> Iterator[Privilege]:
 
 
 def check_granted(config: PluginConfig, granted: Iterable[Privilege]) -> None:
-    """Raise Rejected(INVALID) unless exactly the required privileges were granted."""
+    """Raise Rejected(INVALID) unless the user has granted exactly the privileges that a plugin requires."""
 
     def comparable(items: Iterable[Privilege]) -> list[tuple[str, list[str]]]:
         return sorted((privilege.name, sorted(privilege.value)) for privilege in items)
@@ -162,7 +162,11 @@ def check_granted(config: PluginConfig, granted: Iterable[Privilege]) -> None:
 
 
 def parse_settings(config: PluginConfig, assignments: Iterable[str]) -> dict[str, str]:
-    """Return the values of `NAME[.FIELD]=VALUE` by name. Raises Rejected(INVALID)."""
+    """Parse the arguments of `docker plugin set`, and return the new values by the name of the setting.
+
+    Each argument has the form `NAME[.FIELD]=VALUE`. Raises Rejected(INVALID) if the plugin has no such setting, or does
+    not allow changing it.
+    """
     parts: tuple[Setting, ...] = (config.args, *config.linux.devices, *config.mounts, *config.env)
     settings = {setting.name: setting for setting in parts if setting.name}
     values = {}
@@ -177,7 +181,10 @@ def parse_settings(config: PluginConfig, assignments: Iterable[str]) -> dict[str
 
 
 def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConfig:
-    """Apply settings. Those that an upgrade has removed have no effect."""
+    """Return a plugin's configuration with the user's settings applied.
+
+    A value is ignored if its setting is missing or cannot be changed, as may happen after an upgrade of the plugin.
+    """
 
     def is_set(part: Setting) -> bool:
         return part.name in values and _is_settable(part)
@@ -201,7 +208,10 @@ def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConf
 
 
 def with_settable(config: PluginConfig, names: Iterable[str]) -> PluginConfig:
-    """Return the configuration with these environment variables made settable. Missing ones are added."""
+    """Return a plugin's configuration in which the environment variables in `names` may be changed.
+
+    Variables that the configuration does not declare are added.
+    """
     variables = {variable.name: variable for variable in config.env}
     variables |= {name: replace(variables.get(name, Variable(name)), settable=("value",)) for name in names}
     return replace(config, env=tuple(variables.values()))

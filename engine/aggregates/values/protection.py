@@ -1,4 +1,4 @@
-"""The labels that protect a container or a volume from removal, or exempt it from undo."""
+"""The labels that protect a container or a volume from removal, or that exempt a container from `docker undo`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,18 @@ _OFF = frozenset({"false", "0", "no"})
 
 
 def is_protected(labels: Mapping[str, str] | None) -> bool:
-    """Return whether the label is set. An unknown value protects, so that a typing error loses no data."""
+    """Return whether the label `ishmael.keep` protects a container or a volume from removal.
+
+    Every value except `false`, `0` and `no` protects, so that a typing error loses no data.
+    """
     return (labels or {}).get(KEEP_LABEL, "false").lower() not in _OFF
 
 
 def protection_error(kind: str, name: str, services: Sequence[str] = ()) -> Rejected:
-    """Return the error for the removal of a protected `container` or `volume`.
+    """Return the error that refuses to remove a container or a volume which the label `ishmael.keep` protects.
 
-    `services` are the Compose services whose label protects the volume, if it is not the volume's own label.
+    `kind` is `container` or `volume`. A volume can also be protected by the label of a Compose service. `services` then
+    lists those services, and the message names the last one.
     """
     owner = f" of service {services[-1]}" if services else ""
     return Rejected(

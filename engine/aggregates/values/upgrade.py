@@ -36,13 +36,18 @@ class Baseline(enum.Enum):
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A container of a project at one moment. After its removal, undo keeps its configuration and its files.
+    """A record of one container of a Compose project at one moment, such as just before an upgrade.
+
+    The record does not hold the container's configuration or files. When the container is removed, the engine keeps
+    those for `docker undo`.
 
     Attributes:
-        role: Its place in the project, such as `shop/web/1`. For a hook's container, its name.
+        role: The container's project, service and replica number, such as `shop/web/1`. For a container that runs a
+            Compose hook, it is the container's name.
         config_hash: Compose's hash of its settings.
         images: The image that it runs, and those that it mounts.
-        networks: The networks on which it ran. To change one, Compose disconnects the old containers.
+        networks: The networks on which the container ran. They are recorded because Compose disconnects the old
+            containers from a network that it has to change.
         volumes: The creation time of each volume, in ns, which distinguishes it from a later volume with the same name.
         ports: The exposed or published TCP ports on which its processes listened.
         published_ports: The ports among these that were published.
@@ -61,12 +66,12 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def service(self) -> str:
-        """The name of its service in the Compose file; "" for a hook's container."""
+        """The name of the container's service in the Compose file; "" for a container that runs a Compose hook."""
         return self.role.partition("/")[2].rpartition("/")[0]
 
     @property
     def was_up(self) -> bool:
-        """Whether it was running, or was being restarted by its policy."""
+        """Whether the container was running when this record was made, or was being restarted by its restart policy."""
         return self.baseline in (Baseline.WORKING, Baseline.UNHEALTHY, Baseline.CRASHING)
 
 
@@ -75,9 +80,10 @@ class Version(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         service: The service's name in the Compose file.
-        settings: A digest of its settings, its number of replicas and the settings of its networks.
-        images: The ids of its image, and of the images of its mounts and hooks, by their names in the Compose file.
-        digests: The same ids by their digests in registries, which identify the images also after their removal.
+        settings: A hash of the service's settings, its number of replicas and the settings of its networks.
+        images: Maps each image name in the Compose file to an image id. This includes the service's own image, and the
+            images of its mounts and hooks.
+        digests: Maps registry digests to those image ids. A digest still identifies an image after its local removal.
     """
 
     service: str
@@ -90,7 +96,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
-    """The digest that a registry has given for a tag at the last check.
+    """The digest to which an image tag pointed in its registry, when the engine last checked for updates.
 
     Attributes:
         since: When the tag was first seen with this digest, in ns.
@@ -104,7 +110,7 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Omission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An update that a run of `docker upgrade` leaves out, or a reason for which it refuses to update anything.
+    """An update that `docker upgrade` skips, or a reason why it refuses to update anything.
 
     Attributes:
         key: Identifies the reason across runs, such as `held web`, so that users are notified of it only once.
@@ -127,9 +133,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         lines: The message. The first line has the result, and fits a phone's notification.
         details: Further sentences, which only the terminal and `docker why` show.
         warning: The `cause` of the warning to raise, which is a `Condition` of the kind `upgrade`; "" for no warning.
-        reasons: The `Omission.key` of each update that was skipped or refused. A later run that changes nothing
-            sends a notification only for a warning whose key is not among them. For a dry run, these are the new
-            digests instead.
+        reasons: The `Omission.key` of each update that was skipped or refused. They prevent repeated notifications: a
+            later run that changes nothing sends one only if it has a warning with a new key. For a dry run, this field
+            holds the new digests instead.
         is_news: The message is to be sent to webhooks.
         is_urgent: The message says that something must be done.
         container_id: The container that has failed first, or "".
@@ -155,7 +161,8 @@ class Breakage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         cause: What does not work, as a sentence without its full stop.
         remedy: What to do, as full sentences.
         container_ids: The failed containers. The error ends when a client has removed or replaced them all.
-        members: The checked containers from before the failure. The error also ends when their services work again.
+        members: Records of the containers that the upgrade checks, as they were before the failure. The error also ends
+            when their services work again.
         number: The number of the first upgrade that failed and was not rolled back; 0 if it is the old version that has
             failed.
     """

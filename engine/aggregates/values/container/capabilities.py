@@ -27,7 +27,7 @@ DEFAULT = tuple(
 
 
 def missing_from(mask: int) -> frozenset[str]:
-    """Return the capabilities whose bits are not set."""
+    """Return the names of the Linux capabilities that a bit mask lacks. Bit 0 stands for `CAP_CHOWN`."""
     return frozenset(name for bit, name in enumerate(ALL) if not mask >> bit & 1)
 
 

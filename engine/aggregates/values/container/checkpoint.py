@@ -11,7 +11,10 @@ PATH_MAX = 4096
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The name of a checkpoint, and the value of `--checkpoint-dir`, which is "" for the container's own directory."""
+    """Identifies a checkpoint, which is a saved state of a container's processes.
+
+    `directory` is the value of `--checkpoint-dir`. If it is "", the checkpoint is in the container's own directory.
+    """
 
     name: str
     directory: str = ""

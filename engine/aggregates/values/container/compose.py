@@ -30,7 +30,7 @@ _PROJECT_LENGTH_MAX = 255
 
 
 def is_one_off(labels: Mapping[str, str] | None) -> bool:
-    """Return whether Compose has created the container for one command: that of `compose run`, or of a hook."""
+    """Return whether Compose created a container to run a single command, either for `compose run` or for a hook."""
     return labels is not None and (labels.get(ONE_OFF_LABEL) == "True" or is_hook(labels))
 
 
@@ -40,7 +40,10 @@ def is_hook(labels: Mapping[str, str] | None) -> bool:
 
 
 def project_of(labels: Mapping[str, str] | None) -> str:
-    """Return the project of a service's container, or "" for any other container."""
+    """Return the name of the Compose project if the labels are those of a service's container, and otherwise "".
+
+    Containers of `compose run` and of hooks do not count as containers of a service.
+    """
     labels = labels or {}
     project = labels.get(PROJECT_LABEL, "")
     # Compose also labels the images that it builds, but not with a hash.
@@ -55,19 +58,25 @@ def _is_project_name(text: str) -> bool:
 
 
 def check_project_name(name: str) -> None:
-    """Raise Rejected(INVALID) unless a project can have this name."""
+    """Raise Rejected(INVALID) unless the text is a valid name for a Compose project."""
     if len(name) > _PROJECT_LENGTH_MAX or not _is_project_name(name):
         raise Rejected(Reason.INVALID, f'invalid name of a project: "{name[:_PROJECT_LENGTH_MAX]}"')
 
 
 def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
-    """Return `project/NAME` for a container of a Compose service, and `container/NAME` for any other."""
+    """Return `project/PROJECT` for a container of a Compose service, and `container/NAME` for any other.
+
+    For example, all service containers of the project `shop` give `project/shop`.
+    """
     project = project_of(labels)
     return f"project/{project}" if project else f"container/{name}"
 
 
 def owning_project(labels: Mapping[str, str] | None) -> str:
-    """Like `project_of`, but also for a container of `compose run` or of a hook."""
+    """Return the name of the Compose project to which a container belongs, or "".
+
+    Unlike `project_of`, this also gives the project for containers of `compose run` and of hooks.
+    """
     return labels.get(PROJECT_LABEL, "") if labels and is_one_off(labels) else project_of(labels)
 
 
@@ -89,7 +98,10 @@ def replica_of(labels: Mapping[str, str] | None) -> str:
 
 
 def depends_on(labels: Mapping[str, str] | None) -> dict[str, Need]:
-    """Return the services that a container of Compose waits for, and what it needs from each."""
+    """Return the Compose services on which a container depends, each with the state that it has to reach.
+
+    This reads the label in which Compose records `depends_on`. For example, `service_healthy` gives `Need.HEALTHY`.
+    """
     return {service: _NEEDS.get(rest.partition(":")[0], Need.STARTED) for service, _, rest in _dependencies(labels)}
 
 

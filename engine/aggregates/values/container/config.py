@@ -21,11 +21,18 @@ from engine.lib.gocompat.units import binary_bytes
 
 
 class Value(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", omit_defaults=True):
-    """Base of all configuration values: frozen, Docker's names in JSON, defaults omitted when stored."""
+    """The base class of the configuration structs that the Engine API and the event log share.
+
+    Instances are immutable. Their JSON has Docker's PascalCase names, and leaves out fields with default values.
+    """
 
 
 class HealthConfig(Value, frozen=True, kw_only=True):
-    """`HEALTHCHECK`: durations in ns, 0 means inherit or default (30 s, 30 s, 0 s, 5 s); retries 0 means 3."""
+    """The settings of a container's health check, as in the Dockerfile instruction `HEALTHCHECK`.
+
+    Durations are in ns. A value of 0 means the image's value, or else the default. The defaults are 30 s for `interval`
+    and `timeout`, 0 s for `start_period`, 5 s for `start_interval`, and 3 for `retries`.
+    """
 
     test: tuple[str, ...] | None = None
     interval: int = 0
@@ -166,7 +173,10 @@ class Mount(Value, frozen=True, kw_only=True):
 
 
 class Resources(Value, frozen=True, kw_only=True):
-    """Limits of the container's cgroup, in bytes, shares, microseconds or billionths of a CPU; 0 means not set."""
+    """The resource limits of a container, most of which its cgroup enforces.
+
+    Depending on the field, the unit is bytes, shares, microseconds or billionths of a CPU. 0 means not set.
+    """
 
     cpu_shares: int = 0
     memory: int = 0
@@ -242,13 +252,20 @@ class HostConfig(Resources, frozen=True, kw_only=True):
 
     @property
     def limit_bytes(self) -> int:
-        """The limit of the read-write layer and the anonymous volumes together; 0 for none. Raises ValueError."""
+        """The disk quota from `--storage-opt size=...`, in bytes; 0 if there is none.
+
+        The quota covers the container's read-write layer and its anonymous volumes together. Raises ValueError if the
+        size is malformed.
+        """
         sizes = [value for key, value in (self.storage_opt or {}).items() if key.lower() == "size"]
         return binary_bytes(sizes[0]) if sizes else 0
 
     @property
     def on_user_network(self) -> bool:
-        """Whether the container's first network was created by a user."""
+        """Whether `network_mode` names a user-defined network.
+
+        It is false for the default bridge, `host`, `none` and `container:NAME`.
+        """
         mode = self.network_mode
         return mode not in ("", "default", "bridge", "host", "none") and not mode.startswith("container:")
 
@@ -260,7 +277,10 @@ class EndpointIPAMConfig(Value, frozen=True, kw_only=True):
 
 
 class EndpointConfig(Value, frozen=True, kw_only=True):
-    """A user's settings for one endpoint (the request half of Docker's EndpointSettings)."""
+    """A user's settings for a container's connection to one network, such as aliases and a fixed IP address.
+
+    These are the fields of Docker's `EndpointSettings` that a client sets in a request.
+    """
 
     ipam_config: EndpointIPAMConfig | None = field(default=None, name="IPAMConfig")
     links: tuple[str, ...] | None = None

@@ -13,7 +13,10 @@ _SPAN = regexp.compile(r"([0-9]+)(?:-([0-9]+))?")
 
 
 def numbers(text: str) -> frozenset[int]:
-    """Parse a list; an empty text is an empty list. Raises ValueError in moby's words (pkg/sysinfo parseUintList)."""
+    """Parse a list of CPUs or memory nodes: `0-2,4` becomes {0, 1, 2, 4}, and "" becomes the empty set.
+
+    Raises ValueError for an invalid list, with moby's message (pkg/sysinfo parseUintList).
+    """
     if len(text) > _LENGTH_MAX:
         raise ValueError(f"invalid format: longer than {_LENGTH_MAX} characters")
     mask = 0

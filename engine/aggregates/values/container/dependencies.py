@@ -1,4 +1,7 @@
-"""What a container needs from other containers, and the label that has it restarted when it is unhealthy."""
+"""Describes what a container needs from other containers before it starts.
+
+The module also defines the label `ishmael.on-unhealthy`, which makes the engine restart an unhealthy container.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ ON_UNHEALTHY_CHOICES = ("none", "restart")
 
 
 class Need(enum.Enum):
-    """What a container needs from a dependency.
+    """The state that another container, the dependency, has to reach before a container starts.
 
     Attributes:
         STARTED: The dependency runs. This only orders the starts, as `service_started` and `--volumes-from` do.
-        RUNNING: The dependency runs, or else the start fails: for a shared namespace or a link.
+        RUNNING: The dependency must run, or else the start fails. This applies to shared namespaces and to links.
         HEALTHY: The dependency is healthy, or runs if it has no health check.
         COMPLETED: The dependency has ended with exit code 0.
     """
@@ -29,7 +32,7 @@ class Need(enum.Enum):
 
 
 class Readiness(enum.Enum):
-    """Whether a dependency meets its `Need`.
+    """Whether a container on which another one depends has reached the required state, its `Need`.
 
     Attributes:
         READY: The dependency meets the need.
@@ -47,11 +50,11 @@ class Readiness(enum.Enum):
 
 
 class Dependency(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A dependency of a container at the time of a decision.
+    """Another container on which a container depends, with the state that is required and whether it is reached.
 
     Attributes:
-        name: The container's name. If it is missing, the service or the container that was asked for.
-        container_id: "" if it is missing.
+        name: The other container's name. If there is no such container, the service or container that was asked for.
+        container_id: The other container's id; "" if there is no such container.
     """
 
     name: str
@@ -64,9 +67,10 @@ class SharedNetwork(msgspec.Struct, frozen=True, kw_only=True):
     """The network namespace that a container has joined with `--network container:`.
 
     Attributes:
-        owner_id: The container that has created the namespace, at the end of a chain of such containers.
-        owner_name: The name that the owner had then.
-        run: The owner's run. Its interfaces are deleted when that run ends, and the next run gets a new namespace.
+        owner_id: The container that created the namespace. If A joins B, and B has joined C, the owner is C.
+        owner_name: The owner's name at the time of joining.
+        run: The number of the owner's run in which the namespace was created. The namespace loses its interfaces when
+            that run ends, and the owner's next run gets a new namespace.
     """
 
     owner_id: ContainerID

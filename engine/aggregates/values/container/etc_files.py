@@ -44,8 +44,9 @@ class ResolvConf(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         other: Lines with unknown keywords.
-        invalid: Nameservers that are no addresses.
-        overrides: The parts that the user's flags have replaced.
+        invalid: Values of `nameserver` lines that are not IP addresses.
+        overrides: The parts that `--dns`, `--dns-search` and `--dns-opt` have replaced: `nameservers`, `search` or
+            `options`.
     """
 
     path: str
@@ -59,10 +60,11 @@ class ResolvConf(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NameServers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The name servers that a container has got from the host.
+    """The DNS servers that the engine has chosen for a container, normally from the host's resolv.conf.
 
     Attributes:
-        is_fallback: It can use none of the host's servers, so these are its earlier ones, or what dockerd would give.
+        is_fallback: The container can use none of the host's servers. `addresses` then has the servers that the
+            container had before, or else those that dockerd would give it.
     """
 
     addresses: tuple[str, ...] = ()
@@ -72,12 +74,16 @@ class NameServers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 def choose_name_servers(
     of_host: Sequence[str], *, own: Collection[str], current: Sequence[str], reaches_loopback: bool, ipv6: bool
 ) -> NameServers:
-    """Return the host's name servers that one container can use, or else a fallback.
+    """Choose a container's DNS servers from those of the host.
+
+    Servers that the container cannot reach, or that lead back to the container itself, are left out. If none is left,
+    the result is marked as a fallback. It then has the reachable servers of `current`, or else those of `of_host`, or
+    else public servers. Public servers are not used with `reaches_loopback`.
 
     Args:
         of_host: The servers in the host's resolv.conf.
         own: The addresses at which a query would come back to the container.
-        current: The servers that a running container has; none for one that starts.
+        current: The servers that the container uses now; empty for a container that is starting.
         reaches_loopback: Whether its queries leave from the host's namespace, which reaches every server.
         ipv6: Whether the container has IPv6.
     """
@@ -128,7 +134,10 @@ def parse_resolv_conf(text: str, path: str = HOST_RESOLV_CONF) -> ResolvConf:
 def override(
     conf: ResolvConf, *, dns: Sequence[str] = (), search: Sequence[str] = (), options: Sequence[str] = ()
 ) -> ResolvConf:
-    """Apply `--dns`, `--dns-search` (a single `.` clears the list) and `--dns-opt`."""
+    """Return a parsed resolv.conf in which `--dns`, `--dns-search` and `--dns-opt` replace the file's own values.
+
+    A search domain of `.` alone clears the list of search domains.
+    """
     overrides = list(conf.overrides)
     if dns:
         conf = msgspec.structs.replace(conf, nameservers=tuple(dns))
@@ -144,7 +153,7 @@ def override(
 
 
 def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> str:
-    """Return the file for a container without the embedded resolver.
+    """Return the resolv.conf for a container that does not use the engine's embedded DNS resolver.
 
     The host's loopback nameservers are removed, because a container cannot reach them, and IPv6 ones if the container
     has no IPv6. Public nameservers are used if none is left.
@@ -159,7 +168,10 @@ def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> str:
 
 
 def for_embedded_resolver(conf: ResolvConf, address: str = RESOLVER_ADDRESS) -> str:
-    """Return the file that names only the embedded resolver. The original nameservers become its upstreams."""
+    """Return a resolv.conf whose only nameserver is the engine's embedded DNS resolver.
+
+    The resolver forwards queries to the original nameservers. The file lists those in a comment.
+    """
     from_user = "nameservers" in conf.overrides
     upstreams = tuple(server for server in conf.nameservers if not (from_user and server == RESOLVER_ADDRESS))
     options = [option for option in conf.options if not _is_invalid_ndots(option)]
@@ -174,7 +186,7 @@ def for_embedded_resolver(conf: ResolvConf, address: str = RESOLVER_ADDRESS) -> 
 
 
 def for_host(conf: ResolvConf) -> str:
-    """For host networking: the host's file with the user's overrides."""
+    """Return the resolv.conf for a container with `--network host`. No nameserver of `conf` is filtered out."""
     return _render(conf, "", [], ())
 
 
@@ -200,7 +212,7 @@ def _render(conf: ResolvConf, transform: str, warnings: Sequence[str], external:
 
 
 def hostname(hostname: str) -> str:
-    """/etc/hostname."""
+    """Return the contents of a container's /etc/hostname."""
     return f"{hostname}\n"
 
 
@@ -239,12 +251,19 @@ def hosts(
 
 
 def is_generated(text: str) -> bool:
-    """Whether a resolv.conf still begins and ends with the engine's comments: nobody has replaced or extended it."""
+    """Return whether a resolv.conf looks as the engine wrote it, so that nobody seems to have replaced or extended it.
+
+    The test is that the text begins with the engine's header and ends with a comment line.
+    """
     return text.startswith(_HEADER) and text.splitlines()[-1].startswith("#")
 
 
 def patched(text: str, old: str, new: str) -> str:
-    """Apply the difference between `old` and `new` to a text, line by line, and keep its other lines."""
+    """Update a generated file such as /etc/hosts without losing the lines that someone else has added.
+
+    `text` is the file's current content. `old` and `new` are the previous and the new generated content. Lines that are
+    in `old` but not in `new` are removed, and lines that are in `new` but not in `old` are appended.
+    """
     before = set(old.splitlines())
     after = new.splitlines()
     changed = before.symmetric_difference(after)
@@ -271,7 +290,11 @@ def relinked(text: str, alias: str, records: Sequence[tuple[str, str]]) -> str:
 
 
 def parse_extra_host(entry: str, host_gateway: Sequence[str] = ()) -> list[tuple[str, str]]:
-    """Return address and name of `name:address`, `name=address` or `name:[v6]`; for `host-gateway`, one per family."""
+    """Parse one value of `--add-host` into a list of (address, name).
+
+    The value is `name:address` or `name=address`, and an IPv6 address may be in brackets. The special address
+    `host-gateway` gives one pair for each address in `host_gateway`.
+    """
     separator = "=" if "=" in entry and ":" not in entry.partition("=")[0] else ":"
     name, has_separator, address = entry.partition(separator)
     if not has_separator or not name:

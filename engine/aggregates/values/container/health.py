@@ -24,11 +24,12 @@ class HealthStatus(enum.Enum):
 
 
 class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of one probe. Times are in ns.
+    """The result of one probe, which is one run of a container's health check command. Times are in ns.
 
     Attributes:
         exit_code: The probe's exit code; -1 for a timeout.
-        output: The probe's output, at most 4096 bytes. In the log it is empty, and `encrypted_output` has it.
+        output: The probe's output, at most 4096 bytes. In the event log this field is empty, and the output is in
+            `encrypted_output`.
     """
 
     started_at: int
@@ -38,14 +39,17 @@ class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     encrypted_output: EncryptedValue | None = None
 
     def opened(self, decrypt: Decrypt) -> HealthResult:
-        """Return the result with its output in the clear. It must not enter the log."""
+        """Return this result with its output decrypted. The returned value must not be written to the event log."""
         if self.encrypted_output is None or (output := decrypt(self.encrypted_output)) is None:
             return self
         return msgspec.structs.replace(self, output=output.decode(), encrypted_output=None)
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):
-    """A container's health. `log` has the last five probe results that were recorded; not every probe is."""
+    """The state of a container's health check.
+
+    `log` has the last five recorded results. The engine does not record every run of the check, so there may be gaps.
+    """
 
     status: HealthStatus = HealthStatus.NONE
     failing_streak: int = 0

@@ -19,7 +19,10 @@ NOBODY = 65534
 
 
 class IdRange(msgspec.Struct, frozen=True, order=True):
-    """Maps `size` ids from `inside` in the container to the ids from `outside` on the host."""
+    """A range of user or group ids that is mapped from a container to the host, like one line of uid_map.
+
+    The `size` ids that begin at `inside` in the container correspond to those that begin at `outside` on the host.
+    """
 
     inside: int
     outside: int
@@ -27,14 +30,17 @@ class IdRange(msgspec.Struct, frozen=True, order=True):
 
 
 class IdMap(msgspec.Struct, frozen=True, kw_only=True):
-    """The mapping of a user namespace or a mount. Neither list is empty, and both are sorted by `inside`."""
+    """The uid and gid mappings of a user namespace or an id-mapped mount.
+
+    `uids` and `gids` each have at least one range, and are sorted by `inside`.
+    """
 
     uids: tuple[IdRange, ...]
     gids: tuple[IdRange, ...]
 
     @property
     def root(self) -> tuple[int, int]:
-        """The host's uid and gid of the containers' root."""
+        """The uid and gid that the container's root user has on the host."""
         return self.uids[0].outside, self.gids[0].outside
 
 
@@ -42,7 +48,7 @@ ALL_IDS = IdMap(uids=(IdRange(0, 0, ID_LIMIT),), gids=(IdRange(0, 0, ID_LIMIT),)
 
 
 class IdPool(msgspec.Struct, frozen=True, kw_only=True):
-    """The ids from which containers get ranges of their own.
+    """The host's subordinate user and group ids, from which each container with `userns=auto` gets its own range.
 
     Attributes:
         user: The owner of the ids in /etc/subuid and /etc/subgid.
@@ -54,12 +60,15 @@ class IdPool(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def first_ids(self) -> tuple[range, ...]:
-        """For each span, the first ids of the ranges that fit into it."""
+        """The host ids at which a container's range can begin, with one `range` object for each entry of `spans`.
+
+        Each span is divided into blocks of `RANGE_SIZE` ids. An incomplete block at its end is not used.
+        """
         return tuple(range(start, end - RANGE_SIZE + 1, RANGE_SIZE) for start, end in self.spans)
 
 
 def outside(ranges: Iterable[IdRange], inside: int) -> int | None:
-    """Return the host's id, or None if it is not mapped."""
+    """Translate a uid or gid in a container to the id on the host. Return None if no range maps it."""
     for id_range in ranges:
         if id_range.inside <= inside < id_range.inside + id_range.size:
             return id_range.outside + inside - id_range.inside
@@ -67,7 +76,11 @@ def outside(ranges: Iterable[IdRange], inside: int) -> int | None:
 
 
 def joined(subordinate: Iterable[tuple[int, int]]) -> tuple[IdRange, ...]:
-    """Map subordinate ranges (start, size) one after another, from the container's id 0. Source: moby idtools."""
+    """Map the ranges of a user in /etc/subuid or /etc/subgid to consecutive container ids, beginning at 0.
+
+    Each input range is (first host id, size). With (100000, 1000) and (200000, 500), the container's ids 0 to 999 lie
+    in the first range, and 1000 to 1499 in the second. Source: moby idtools.
+    """
     ranges: list[IdRange] = []
     next_id = 0
     for start, size in subordinate:
@@ -77,7 +90,7 @@ def joined(subordinate: Iterable[tuple[int, int]]) -> tuple[IdRange, ...]:
 
 
 def table(ranges: Iterable[IdRange]) -> str:
-    """Format for /proc/<pid>/uid_map."""
+    """Format id ranges as the lines of /proc/<pid>/uid_map or gid_map."""
     return "".join(f"{id_range.inside} {id_range.outside} {id_range.size}\n" for id_range in ranges)
 
 
@@ -91,7 +104,7 @@ def reverse(id_map: IdMap) -> IdMap:
 
 
 def own_range(first_id: int) -> IdMap:
-    """Return the mapping of a container whose range begins at this id."""
+    """Return the mapping of a container with `userns=auto`: its ids 0 to 65535 are the host ids from `first_id` on."""
     ranges = (IdRange(0, first_id, RANGE_SIZE),)
     return IdMap(uids=ranges, gids=ranges)
 
@@ -140,9 +153,10 @@ def subordinate_ids(text: str) -> Iterator[tuple[str, int, int]]:
 
 
 def pool_of(user: str, subuid: str, subgid: str) -> IdPool:
-    """Return the ids that the texts of both files give to this user and to no other.
+    """Return the subordinate ids that both /etc/subuid and /etc/subgid assign to `user`, and to no other user.
 
-    The lowest ids are those of real users, and are left out whatever the files say.
+    `subuid` and `subgid` are the contents of these files. Ids below 65536 belong to real users, so they are left out
+    whatever the files say.
     """
     usable = [(RANGE_SIZE, NO_RANGE)]
     excluded: list[tuple[int, int]] = []

@@ -19,7 +19,10 @@ _LEFT_OUT = ("HOME", "PATH")
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A legacy link, stored with the linking container. `name` is the target's name when the link was created."""
+    """A legacy link (`--link`) to another container. It is stored with the container that has the option.
+
+    `container_id` identifies the other container, and `name` is the name that it had when the link was created.
+    """
 
     container_id: ContainerID
     name: str
@@ -27,7 +30,10 @@ class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def parse_link(text: str) -> tuple[str, str]:
-    """Return container and alias of `container:alias`, `container`, or inspect's `/container:/web/alias`.
+    """Parse a value of `--link` into the other container's name and its alias.
+
+    The value is `container:alias`, or `container` alone, which is then also the alias. The form that `docker inspect`
+    shows, `/container:/web/alias`, is accepted too.
 
     Raises:
         Rejected: INVALID for any other text.
@@ -46,7 +52,9 @@ def parse_link(text: str) -> tuple[str, str]:
 
 
 def variables(link_name: str, address: str, env: Iterable[str], exposed: Iterable[str]) -> tuple[str, ...]:
-    """Return the variables that the linking container gets. They contain values of `env`, which may be secret.
+    """Return the environment variables that a container gets from one `--link`, such as `DB_PORT_5432_TCP`.
+
+    They include values from the linked container's environment, so they may be secret.
 
     Args:
         link_name: The link's name, such as `/web/db`.

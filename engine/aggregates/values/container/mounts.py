@@ -20,20 +20,21 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         type: `bind`, `volume`, `tmpfs` or `image`.
-        source: The path on the host. For an image the requested name, for a tmpfs "". For a volume its mountpoint when
-            the container was created; `in_data_root` gives the current one.
+        source: The path on the host. For an image mount it is the requested image name, and for a tmpfs it is "". For a
+            volume it is the volume's path when the container was created; `in_data_root` gives the current path.
         name: The volume's name.
         driver: The volume's driver.
         mode: The options for relabelling and consistency, for inspect.
         propagation: The propagation mode of a bind; `rprivate` by default.
-        anonymous: The mount named no source, so `rm -v` removes its volume. A mount that names a volume is never
-            anonymous, even if the engine once chose that name. `--volumes-from` passes this on.
+        anonymous: The user named no source, so the engine created a volume, which `docker rm -v` removes. A mount that
+            names a volume is never anonymous, even if the engine once chose that name. `--volumes-from` copies this
+            flag.
         is_attached_at_start: The mount is an anonymous volume that `--volumes-from` copied from another container's
             `Binds` or `Mounts`. dockerd attaches such a volume only at the first start, so `rm -v` does not remove it
             if the container was never started.
         copy_up: Copy the image's files into the volume if it is empty.
         read_only_non_recursive: Mounts below a read-only bind stay writable.
-        idmap: The owner of a bind's source is mapped to the container's user.
+        idmap: The bind is id-mapped, so that the files of the source's owner appear to belong to the container's user.
         subpath: The path to mount, below the volume's root. Symbolic links cannot leave it.
         options: The options of a tmpfs (`size=64m`, `mode=1777`).
         layers: The layers of an image, lowest first.
@@ -68,5 +69,8 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A secret or config. As in moby, it is not listed, copied out, or passed on by `--volumes-from`."""
 
     def in_data_root(self, data_root: str) -> MountPoint:
-        """Return this mount with its volume's current path, because the data root can be moved or copied."""
+        """Return this mount with `source` set to its volume's path under `data_root`. Other mounts are unchanged.
+
+        The stored path may be out of date, because the engine's data directory can be moved or copied.
+        """
         return replace(self, source=volume_mountpoint(data_root, self.name)) if self.type == "volume" else self

@@ -36,12 +36,15 @@ def security_option(host: HostConfig, name: str) -> str:
 
 
 def has_own_range(host: HostConfig) -> bool:
-    """Whether the container has a user namespace with ids that no other container has."""
+    """Whether the container has `userns=auto`, which gives it a user namespace with host ids of its own."""
     return security_option(host, "userns") == "auto"
 
 
 def is_privileged_inside(host: HostConfig) -> bool:
-    """Whether the container has all rights in its own namespaces, and none on the host (docs/guides/sandboxes.md)."""
+    """Whether the container combines `--privileged` with `userns=auto`.
+
+    It then has all rights in its own namespaces, but none on the host. See docs/guides/sandboxes.md.
+    """
     return host.privileged and has_own_range(host)
 
 
@@ -51,7 +54,10 @@ def is_privileged_on_host(host: HostConfig) -> bool:
 
 
 def time_limit_ns(host: HostConfig) -> int:
-    """Return how long a run may last (`timeout=1h`); 0 without a limit. Of several limits, the shortest applies."""
+    """Return how long the container may run after each start, from `--security-opt timeout=1h`; 0 without a limit.
+
+    If the option is given several times, the shortest limit applies.
+    """
     return min(map(parse_time_limit, security_options(host, "timeout")), default=0)
 
 
@@ -72,7 +78,10 @@ def security_options(host: HostConfig, name: str) -> list[str]:
 
 
 def has_writable_cgroups(host: HostConfig) -> bool:
-    """Whether the container may create cgroups: as `writable-cgroups` says; by default only if it is privileged."""
+    """Whether the container may create cgroups.
+
+    The security option `writable-cgroups` decides. Without that option, only a privileged container may.
+    """
     option = security_option(host, "writable-cgroups")
     if "writable-cgroups" in (host.security_opt or ()):
         return True
@@ -90,7 +99,11 @@ def apparmor_profile(host: HostConfig) -> str:
 
 
 def masked_paths(host: HostConfig, machine_paths: tuple[str, ...] = ()) -> tuple[str, ...]:
-    """Return the paths that are hidden from the container. `machine_paths` are defaults of this machine."""
+    """Return the paths that are hidden from the container, such as `/proc/kcore`.
+
+    A list in `HostConfig.MaskedPaths` replaces the defaults. `machine_paths` are additional defaults that depend on the
+    host. The defaults do not apply with `--privileged` or `systempaths=unconfined`.
+    """
     if host.masked_paths is not None:
         return host.masked_paths
     return () if _has_unconfined_paths(host) else MASKED_PATHS + machine_paths

@@ -23,7 +23,10 @@ _OPTION = regexp.compile(r"(?:user|role|type|filetype):[\w.-]{1,255}|level:[\w.,
 
 
 class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
-    """The labels of a container's processes ("" if they are not confined) and of its files."""
+    """The SELinux labels of a container.
+
+    `process` labels its processes, and is "" if SELinux does not confine them. `mount` labels its files.
+    """
 
     process: str
     mount: str
@@ -39,9 +42,9 @@ class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def implies_no_label(host: HostConfig) -> bool:
-    """Return whether `label=disable` is implied for a container that has no `label` option.
+    """Return whether a container gets the SELinux option `label=disable` without having asked for it.
 
-    It is for a privileged container, and for one in the host's PID or IPC namespace.
+    That is the case if it has no `label` option, and is privileged or shares the host's PID or IPC namespace.
     """
     return not security_options(host, "label") and (host.privileged or "host" in (host.pid_mode, host.ipc_mode))
 
@@ -49,12 +52,12 @@ def implies_no_label(host: HostConfig) -> bool:
 def labels_of(
     host: HostConfig, defaults: SecurityLabels, level: str, namespace_owners: Sequence[SecurityLabels | None]
 ) -> SecurityLabels | None:
-    """Return the labels of a new container, or None if it gets none.
+    """Return the SELinux labels of a new container, or None if it gets none.
 
     Args:
         host: The container's host configuration, for its security options.
-        defaults: The policy's labels for containers.
-        level: An unused level.
+        defaults: The labels that the host's SELinux policy prescribes for containers.
+        level: An SELinux level that no other container has, such as `s0:c12,c345`.
         namespace_owners: The labels of the containers whose PID or IPC namespace it shares.
 
     Raises:
@@ -75,7 +78,11 @@ def labels_of(
 
 
 def unused_level(container_id: str, used: Collection[str]) -> str:
-    """Return a free level. The search begins at a pair derived from the id, so concurrent creations rarely collide."""
+    """Return an SELinux level that is not in `used`, such as `s0:c12,c345`.
+
+    The search begins at a pair of categories that is derived from the container's id. Containers that are created at
+    the same time therefore rarely choose the same level.
+    """
     start = int(container_id[:8], 16)
     for number in range(start, start + CATEGORIES**2):
         low, high = sorted(divmod(number % CATEGORIES**2, CATEGORIES))

@@ -17,7 +17,10 @@ SIGKILL, SIGTERM = 9, 15
 
 
 def parse_signal(text: str) -> int:
-    """Return the number, 1 to 64. Raises Rejected(INVALID) `invalid signal: x`."""
+    """Convert a signal such as `TERM`, `SIGTERM`, `15` or `RTMIN+3` to its number, from 1 to 64.
+
+    Raises Rejected(INVALID) with the message `invalid signal: x` for an unknown signal.
+    """
     if text.isdecimal():
         number = int(text) if len(text) < 10 else 0
         if 1 <= number <= SIGNAL_MAX:

@@ -1,4 +1,7 @@
-"""Names of kernel parameters, as sysctl(8) reads them: the first `.` or `/` is the separator of the whole name."""
+"""Handles the names of kernel parameters (sysctls), such as `net.ipv4.ip_forward`.
+
+As in sysctl(8), the parts of a name are separated by dots or by slashes. Whichever comes first is the separator.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ def sysctl_path(name: str) -> str:
 
 
 def has_ipv6(sysctls: Mapping[str, str] | None) -> bool:
-    """Whether a network namespace with these settings has IPv6. Source: moby checks `lo`."""
+    """Return whether a container's sysctls leave IPv6 enabled in its network namespace.
+
+    IPv6 is off if `disable_ipv6` is set for `all` or for `lo`. Source: moby, which checks `lo`.
+    """
     values = {dotted(name): value.strip() for name, value in (sysctls or {}).items()}
     switches = ("net.ipv6.conf.all.disable_ipv6", "net.ipv6.conf.lo.disable_ipv6")
     return all(values.get(name, "0") == "0" for name in switches)

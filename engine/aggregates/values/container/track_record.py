@@ -10,7 +10,7 @@ RECOVERY_NS = 300 * 1_000_000_000
 
 
 class Requester(msgspec.Struct, frozen=True, kw_only=True):
-    """Who has made a request, as in its `Cause`."""
+    """Identifies a request and the client that made it. Both fields are copied from the `Cause` of an event."""
 
     actor: str
     correlation: str
@@ -27,8 +27,8 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         trouble: A description of the last problem, such as "has exited with code 1".
         troubled_at: When that problem began.
         relieved_at: When a start, a stop or a passed health check ended that problem; 0 while it lasts.
-        failing_since: When the current series of problems began. A start or stop by a client ends a series, and so does
-            a boot.
+        failing_since: When the current series of problems began. Problems belong to one series if each begins less than
+            `RECOVERY_NS` after the previous one ended. A start or stop by a client ends a series, and so does a boot.
         stopped_by: The last request to stop or signal its last run. A shutdown of the engine is no such request.
     """
 
@@ -41,16 +41,22 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     stopped_by: Requester | None = None
 
     def troubled(self, trouble: str, at: int) -> TrackRecord:
-        """Return the record after something has gone wrong."""
+        """Return a copy that records a new problem of the container at the time `at`, such as a failed start."""
         failing_since = self.failing_since if self.is_failing(at) else at
         return replace(self, trouble=trouble, troubled_at=at, relieved_at=0, failing_since=failing_since)
 
     def relieved(self, at: int) -> TrackRecord:
-        """Return the record after the end of any present trouble."""
+        """Return a copy in which the container's current problem has ended at the time `at`.
+
+        If the container has no current problem, the record is unchanged.
+        """
         return replace(self, relieved_at=at) if self.trouble and not self.relieved_at else self
 
     def reset(self, at: int) -> TrackRecord:
-        """Like `relieved`, for a start or a stop that ends the series of troubles."""
+        """Return a copy in which the container's current problem has ended, and it no longer counts as failing.
+
+        After `relieved`, in contrast, `is_failing` stays true for another `RECOVERY_NS`.
+        """
         return replace(self.relieved(at), failing_since=0)
 
     def is_failing(self, now_ns: int) -> bool:

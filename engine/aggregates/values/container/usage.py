@@ -1,4 +1,4 @@
-"""What one run of a container has used."""
+"""The memory, CPU time, disk I/O and network traffic that a container has used between a start and its exit."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import msgspec
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The kernel's counters at the end of a run, including its execs. A value that the host cannot give is None.
+    """The resources that a container has used between a start and its exit, including its `docker exec` processes.
+
+    The values are the kernel's counters at the exit. A value that the host cannot provide is None.
 
     Attributes:
         memory_peak_bytes: The most memory at one time, including cached files.
         memory_cache_bytes: The cached files at the end, which the kernel could have dropped.
         cpu_ns: User and system time.
         throttled_ns: How long its CPU limit kept it from running, summed over the host's CPUs.
-        throttled_periods: The number of the limit's periods in which it was throttled.
+        throttled_periods: The number of CPU scheduling periods in which the container was throttled by its CPU limit.
         disk_read_bytes: The bytes read from block devices; reads from the cache do not count.
         disk_written_bytes: The bytes written to block devices, until the exit.
         network_received_bytes: The bytes received on the interfaces left in its own network namespace, except loopback.

@@ -9,7 +9,7 @@ from engine.aggregates.values.image.reference import Reference
 
 
 class CommitRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request for an image of a container.
+    """The options of `docker commit`, which creates an image from a container.
 
     Attributes:
         changes: Dockerfile instructions that are applied to the configuration.

@@ -51,7 +51,7 @@ class Codec(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         name: `gzip`, `zstd` or `uncompressed`.
-        level: None for the fast default.
+        level: The compression level; None for the default, which favours speed.
         is_forced: Also convert layers that are compressed in another way.
     """
 
@@ -64,5 +64,5 @@ GZIP = Codec()
 
 
 def codec_of(layer: Descriptor) -> str:
-    """Return the name of a layer's codec, by its media type."""
+    """Return how a layer is compressed, judging by its media type: `gzip`, `zstd` or `uncompressed`."""
     return next((name for name in ("gzip", "zstd") if layer.media_type.endswith(name)), "uncompressed")

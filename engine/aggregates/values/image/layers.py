@@ -17,7 +17,10 @@ TOO_MANY_LAYERS = f"max depth exceeded: an image can have at most {LAYERS_MAX} l
 
 
 def chain_id(parent: ChainID | None, diff_id: DiffID) -> ChainID:
-    """Return the ChainID of a layer on top of `parent`; None for the lowest layer."""
+    """Return the ChainID of a layer, which identifies the layer together with all layers below it.
+
+    `parent` is the ChainID of the layer below. For the lowest layer, pass None.
+    """
     if parent is None:
         return ChainID(diff_id)
     return ChainID("sha256:" + hashlib.sha256(f"{parent} {diff_id}".encode()).hexdigest())

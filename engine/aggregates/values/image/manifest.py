@@ -71,7 +71,7 @@ _RFC3339 = regexp.compile(
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """One image: its configuration and its layers, lowest first."""
+    """A parsed image manifest. It refers to the image's configuration and to its layers, lowest first."""
 
     media_type: str
     config: Descriptor
@@ -79,7 +79,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     annotations: Mapping[str, str] = {}
 
     def stored_as(self, blob: Descriptor) -> StoredManifest:
-        """Return the record of this manifest, given the blob that contains it."""
+        """Return the `StoredManifest` that the event log records for this manifest.
+
+        `blob` is the descriptor of the manifest's own bytes.
+        """
         own = replace(blob, media_type=self.media_type)
         return StoredManifest(descriptor=own, config=self.config, layers=self.layers)
 
@@ -93,7 +96,10 @@ class IndexEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def subject(self) -> Digest | None:
-        """For attestations, the digest of the manifest that they describe, or "". None for all other entries."""
+        """The digest of the image manifest that this entry describes, if the entry is an attestation such as an SBOM.
+
+        It is "" for an attestation that names no valid digest, and None for an entry that is not an attestation.
+        """
         if ATTESTATION not in self.annotations:
             return None
         subject = self.annotations.get(ATTESTATION_OF, "")
@@ -101,7 +107,7 @@ class IndexEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageIndex(msgspec.Struct, frozen=True, kw_only=True):
-    """Images with one name, usually one for each platform."""
+    """A parsed image index (manifest list). It groups several images, usually one for each platform."""
 
     media_type: str
     entries: tuple[IndexEntry, ...]
@@ -173,7 +179,7 @@ class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def created_at(self) -> int:
-        """UTC ns; 0 if it is missing or invalid."""
+        """The image's creation time in ns since the epoch; 0 if `created` is missing or invalid."""
         return _time_ns(self.created)
 
 
@@ -200,7 +206,10 @@ def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
 
 
 def index_entries(body: bytes) -> tuple[Mapping[str, object], ...]:
-    """Return the descriptors of an index with all of OCI's fields, for clients. Raises Rejected(INVALID)."""
+    """Parse the entries of an image index into OCI descriptors that can be sent to API clients.
+
+    Optional fields such as `annotations` are kept, unless one of an entry has a wrong type. Raises Rejected(INVALID).
+    """
     return tuple(map(_well_typed_entry, _list(_json_object(body, "manifest"), "manifests")))
 
 
@@ -236,9 +245,10 @@ def render_manifest(config: Descriptor, layers: Sequence[Descriptor]) -> bytes:
 
 
 def render_for_registry(config: Descriptor, layers: Sequence[Descriptor]) -> tuple[str, bytes]:
-    """Return the media type and the body of a manifest that uses the media types of only one format.
+    """Build an image manifest that does not mix OCI and Docker media types, and return its media type and its body.
 
-    That is OCI if a layer has an OCI type or uses zstd, which Docker's format lacks, and otherwise Docker's.
+    The manifest has the OCI format if a layer has an OCI type or uses zstd, which Docker's format lacks. Otherwise it
+    has Docker's format.
     """
     if not any(layer.media_type in _OCI_ONLY for layer in layers):
         return DOCKER_MANIFEST, render_manifest(config, layers)
@@ -328,7 +338,10 @@ def is_layer(blob: Descriptor) -> bool:
 
 
 def check_layer_types(manifest: Manifest) -> None:
-    """Raise Rejected unless Docker would unpack every layer of an image. It skips those of other media types."""
+    """Raise Rejected(INVALID) if a manifest lists a layer whose media type is not that of a file system layer.
+
+    Docker would skip such a layer instead of unpacking it.
+    """
     for layer in manifest.layers:
         if not is_layer(layer):
             raise Rejected(Reason.INVALID, f"unsupported media type {layer.media_type} of layer {layer.digest}")

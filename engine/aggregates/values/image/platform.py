@@ -95,7 +95,10 @@ def fallbacks(platform: Platform) -> tuple[Platform, ...]:
 
 
 def rank(platform: Platform | None, host: Platform) -> int:
-    """Return 0 for the host's own platform. Platforms that cannot run on the host share the last rank."""
+    """Return how well an image's platform suits the host: 0 for an exact match, and higher numbers for fallbacks.
+
+    All platforms that cannot run on the host get the same, highest number. So does None.
+    """
     runnable = fallbacks(host)
     if platform is None or platform.normalized not in runnable:
         return len(runnable)
@@ -103,7 +106,7 @@ def rank(platform: Platform | None, host: Platform) -> int:
 
 
 def entry_rank(stated: Platform | None, own: Platform | None, wanted: Platform, *, is_only_entry: bool) -> int:
-    """Return how well an entry of an index fits a platform, on the scale of `rank`: 0 is the best.
+    """Return how well one image of a multi-platform index suits the wanted platform. Lower is better, and 0 is best.
 
     Pulls, loads and runs all use this function to choose an image.
 
@@ -119,7 +122,11 @@ def entry_rank(stated: Platform | None, own: Platform | None, wanted: Platform, 
 
 
 def with_stated_variant(own: Platform, stated: Platform | None) -> Platform:
-    """Return an image's platform with the variant that its index states. Often only that tells arm/v6 from arm/v7."""
+    """Return an image's platform with the CPU variant, such as `v7`, taken from the image's entry in an index.
+
+    `own` comes from the image's configuration, and `stated` from the index. Often only the index distinguishes arm/v6
+    from arm/v7. `own` is unchanged if the index states no variant, or another architecture.
+    """
     if stated is None or not stated.variant or stated.architecture != own.architecture:
         return own
     return msgspec.structs.replace(own, variant=stated.variant)

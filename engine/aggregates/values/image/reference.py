@@ -30,7 +30,7 @@ _HEX64 = regexp.compile(r"[a-f0-9]{64}")
 
 
 class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
-    """A normalised reference.
+    """An image reference in its full, normalised form, such as `docker.io/library/alpine:3.20`.
 
     Attributes:
         domain: The registry, such as `docker.io` or `127.0.0.1:5000`.
@@ -69,7 +69,10 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
 
     @property
     def looks_like_id(self) -> bool:
-        """Whether it is written like an image's id: `sha256:4f5e` is also the tag `4f5e` of a repository."""
+        """Whether this reference could also be read as an image id.
+
+        For example, `sha256:4f5e` parses as the repository `sha256` with the tag `4f5e`.
+        """
         return self.familiar_name == "sha256"
 
     def __str__(self) -> str:
@@ -114,7 +117,10 @@ def familiar(text: str) -> str:
 
 
 def familiar_name(text: str) -> str:
-    """Like `familiar`, but without tag and digest."""
+    """Return an image's short name without tag and digest: `alpine` for `docker.io/library/alpine:3.20`.
+
+    A text that is not an image reference is returned unchanged.
+    """
     try:
         return parse(text).familiar_name
     except Rejected:

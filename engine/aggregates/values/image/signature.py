@@ -11,7 +11,7 @@ SIMPLE_SIGNING, BUNDLE = "simplesigning-v1", "bundle-v0.3"
 
 
 class Signer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Who has signed: a key, or an identity with a certificate.
+    """The signer of an image or a plugin: either a public key, or an identity that a certificate attests.
 
     Attributes:
         key_id: The digest of the public key in DER.
@@ -33,7 +33,7 @@ class Signature(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A signature that a pull has verified.
 
     Attributes:
-        repository: Where it was pulled from, as the image policy spells it.
+        repository: The repository from which the image was pulled, in the form that the image policy uses.
         digest: The digest of the signed manifest or index.
         format: SIMPLE_SIGNING or BUNDLE.
         signed_name: The image's name in the signature; "" if it has none.

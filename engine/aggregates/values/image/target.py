@@ -15,14 +15,17 @@ from engine.aggregates.values.image.platform import Platform
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What an image name refers to, and how an image is chosen if that is an index with several.
+    """What an image name such as `alpine:3.20` points to.
+
+    If it points to an index with several images, the other fields determine which image the name selects.
 
     Attributes:
         digest: The digest of an index, a manifest or a configuration.
         image_id: The image for which the name was created. It is preferred among images that fit the host equally well.
         is_pinned: Always choose `image_id`, even if the index has a local image that fits the host better. This is set,
             for example, when a user tags an image by its id.
-        without: The images that `docker rmi --platform` has removed from this name. They may still be in the store.
+        without: The images that `docker rmi --platform` has removed from the index, as far as this name is concerned.
+            They may still be in the image store.
         platform: If `digest` is a manifest, the platform that an index would state for it. It is set when `docker undo`
             restores a name whose index is gone, and for names from version 0.5.
     """
@@ -48,7 +51,7 @@ class StoredManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def blobs(self) -> tuple[Descriptor, ...]:
-        """The manifest itself, and all that it names."""
+        """The descriptors of the manifest itself, of its configuration and of its layers."""
         return (self.descriptor, self.config, *self.layers)
 
 
@@ -57,7 +60,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         platform: The platform that the index states, if any.
-        subject: For attestations, the digest of the manifest that they describe. None for all other entries.
+        subject: If the entry is an attestation such as an SBOM, the digest of the manifest that it describes. Otherwise
+            None.
     """
 
     digest: Digest
@@ -66,13 +70,16 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class StoredIndex(msgspec.Struct, frozen=True, kw_only=True):
-    """An index that is in the blob store."""
+    """An image index (manifest list) that is in the engine's blob store, with its entries."""
 
     descriptor: Descriptor
     entries: tuple[Entry, ...]
 
     def with_entries_of(self, other: StoredIndex) -> StoredIndex:
-        """Combine two records of the same index. Version 0.5 has recorded only the entries of its local images."""
+        """Return this record of an image index, extended by the entries that only `other` has.
+
+        Two records of the same index can differ. For example, version 0.5 recorded only the entries of local images.
+        """
         known = set(self.entries)
         return replace(self, entries=(*self.entries, *(entry for entry in other.entries if entry not in known)))
 
@@ -90,7 +97,7 @@ class Documents(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def blobs(self) -> frozenset[Digest]:
-        """The documents themselves, and the configurations and layers of the manifests."""
+        """The digests of all these indexes and manifests, and of the manifests' configurations and layers."""
         return frozenset(self.digests).union(blob.digest for manifest in self.manifests for blob in manifest.blobs)
 
 

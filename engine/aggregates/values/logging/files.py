@@ -6,14 +6,21 @@ import msgspec
 
 
 class LogFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The newest file of a log, in the format `json-file` or `local`. Rotated ones are beside it as `.1`, `.2.gz`."""
+    """The file to which a container's log is currently written, in the format `json-file` or `local`.
+
+    Rotated files are in the same folder, with suffixes such as `.1` and `.2.gz`.
+    """
 
     format: str
     path: str
 
 
 def log_file(driver: str, *, cached: bool, folder: str, container_id: str) -> LogFile | None:
-    """Return a driver's own log file, or else the engine's cache if there is one (`cached`), or else None."""
+    """Return the file from which a container's log can be read back, or None if there is none.
+
+    The drivers `json-file` and `local` write their own file. For any other driver, the result is the engine's local
+    copy of the log, provided that `cached` is true.
+    """
     if driver == "json-file":
         return LogFile(format="json-file", path=f"{folder}/{container_id}-json.log")
     if driver == "local":

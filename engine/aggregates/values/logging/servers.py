@@ -21,7 +21,10 @@ FLUENTD_PORT = 24224
 
 
 class LogServer(msgspec.Struct, frozen=True, kw_only=True):
-    """The address of a log server. `network` is udp, tcp or tls with host and port, or unix or unixgram with a path."""
+    """The address of a log server.
+
+    If `network` is `udp`, `tcp` or `tls`, then `host` and `port` are set. If it is `unix` or `unixgram`, `path` is set.
+    """
 
     network: str
     host: str = ""

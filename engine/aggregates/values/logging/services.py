@@ -61,7 +61,8 @@ def check_awslogs(options: Options) -> None:
 def check_splunk(options: Options) -> None:
     """Check the options of the log driver splunk.
 
-    The address and the token may be missing: the engine's defaults may leave them to each container.
+    `splunk-url` and `splunk-token` may be missing, because the engine's default log options may leave it to each
+    container to set them.
     """
     url = urllib.parse.urlsplit(options.get("splunk-url", "https://any"))
     if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query or url.fragment:

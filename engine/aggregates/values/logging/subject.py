@@ -28,7 +28,10 @@ Each reader of a log holds at least one entry, and `local` cannot read an entry 
 
 
 class LogSubject(msgspec.Struct, frozen=True, kw_only=True):
-    """The data about a container that log drivers use. `created_at` is in RFC 3339, and `hostname` is the host's."""
+    """The facts about a container that log drivers use, for example in the template of the `tag` option.
+
+    `created_at` is in RFC 3339. `hostname` is the name of the host, not of the container.
+    """
 
     config: Mapping[str, str]
     container_id: str
@@ -53,10 +56,10 @@ def attributes(subject: LogSubject, key: Callable[[str], str] = str) -> dict[str
 
     Args:
         subject: The container.
-        key: Converts a name to the driver's spelling.
+        key: Converts the name of a label or variable to the form that the log driver needs.
 
     Raises:
-        ValueError: An expression is too large for the names.
+        ValueError: A regular expression would take too much work to match against the names.
     """
     variables = dict(text.split("=", 1) for text in subject.env if "=" in text)
     selected: dict[str, str] = {}
@@ -72,13 +75,18 @@ def attributes(subject: LogSubject, key: Callable[[str], str] = str) -> dict[str
 
 
 def tag(subject: LogSubject, default: str = DEFAULT_TAG) -> str:
-    """Fill in the template of the `tag` option, or the driver's default. Raises TemplateError with Go's words."""
+    """Return the tag for a container's log messages, by rendering the Go template in the log option `tag`.
+
+    Without that option, the template `default` is used. Raises TemplateError with the same message as Go.
+    """
     text = subject.config.get("tag", "") or default
     return Template("log-tag", text, FUNCTIONS, type_name="*logger.Info").execute(_fields(subject))
 
 
 def file_attributes(subject: LogSubject) -> dict[str, str]:
-    """Return the attributes of every entry in a log file: the result of `attributes`, and the tag if the option is set.
+    """Return the extra fields that are stored with every entry in a container's log file.
+
+    They are the labels and environment variables that the log options select, and the tag if the option `tag` is set.
 
     Raises:
         ValueError: An option is invalid, or the tag and the attributes together exceed `FILE_ATTRIBUTES_BYTES_MAX`.

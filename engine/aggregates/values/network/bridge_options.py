@@ -26,7 +26,11 @@ DEFAULT_GATEWAYS = {4: "DefaultGatewayIPv4", 6: "DefaultGatewayIPv6"}
 
 
 def host_addresses(options: Mapping[str, str], *, has_ipv6: bool = True) -> tuple[str, ...]:
-    """Return the host addresses of a port that is published without one: all, unless the network has HOST_BINDING."""
+    """Return the host addresses on which a port is published if the user names none, as in `-p 8080:80`.
+
+    The default is all addresses: `0.0.0.0`, and `::` if `has_ipv6`. The network option `HOST_BINDING` can name a single
+    address instead.
+    """
     text = options.get(HOST_BINDING, "")
     if not text or text == ANY_ADDRESSES[0]:
         return ANY_ADDRESSES if has_ipv6 else ANY_ADDRESSES[:1]
@@ -39,7 +43,10 @@ def default_gateway(pool: Pool) -> str:
 
 
 def is_routed(options: Mapping[str, str], version: int) -> bool:
-    """Whether other hosts route to the network's addresses of this family, so that no host port is needed."""
+    """Whether a bridge network has the gateway mode `routed` for this IP version (4 or 6).
+
+    Other hosts then reach the containers directly at their own addresses, so published ports need no host port.
+    """
     return options.get(GATEWAY_MODES[version], "") == ROUTED
 
 

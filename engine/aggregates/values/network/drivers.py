@@ -16,12 +16,12 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """The properties of one network driver.
 
     Attributes:
-        scope: How far its networks reach, in Docker's terms.
+        scope: `local` if a network exists on one host; `swarm` or, for a plugin, `global` if it spans hosts.
         has_interfaces: Whether containers get an interface. If not, users cannot create networks with this driver.
         own_mac: Whether an endpoint has its own MAC address.
-        publishes_ports: Whether ports of the host can lead to its containers.
+        publishes_ports: Whether containers on the driver's networks can publish ports on the host.
         parent: The prefix of a parent interface that a network creates itself; "" if its networks have no parent.
-        no_gateway: The versions of IP for which a plugin wants no address set aside as the gateway.
+        no_gateway: The IP versions (4, 6) for which a plugin has asked the engine not to reserve a gateway address.
     """
 
     name: str
@@ -35,7 +35,7 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def spans_nodes(self) -> bool:
-        """Whether its networks belong to a swarm, whose leader allocates their addresses."""
+        """Whether this driver's networks span the nodes of a swarm, whose leader then allocates their addresses."""
         return self.scope == ("global" if self.is_plugin else "swarm")
 
     def has_gateway(self, *, six: bool) -> bool:
@@ -85,15 +85,22 @@ def is_encrypted(options: Mapping[str, str]) -> bool:
 
 
 def overlay_mtu(options: Mapping[str, str]) -> int:
-    """Return the MTU inside an overlay network. The network's option sets the MTU between the nodes, as in moby."""
+    """Return the MTU for the containers on an overlay network.
+
+    As in moby, the network's MTU option (1500 by default) is the MTU between the nodes. The overhead of VXLAN is
+    subtracted from it, and for an encrypted network also that of WireGuard.
+    """
     return int(options.get(MTU_OPTION, 1500)) - VXLAN_BYTES - (_WIREGUARD_BYTES if is_encrypted(options) else 0)
 
 
 def underlay_mtu(mtu: int, encrypted: bool, *, ipv6: bool) -> int:
-    """Return the MTU between the nodes that an overlay network with this inner MTU needs."""
+    """Return the MTU that the path between two nodes needs to carry an overlay network's packets of `mtu` bytes."""
     return mtu + VXLAN_BYTES + (_WIREGUARD_BYTES if encrypted else 0) + (_IPV6_EXTRA_BYTES if ipv6 else 0)
 
 
 def over_ipv6(options: Mapping[str, str]) -> dict[str, str]:
-    """Return the options of an overlay network with an MTU that leaves room for an outer IPv6 header."""
+    """Return an overlay network's options, adjusted for nodes that communicate over IPv6.
+
+    The MTU option is lowered by 20 bytes, because an IPv6 header is that much longer than an IPv4 header.
+    """
     return {**options, MTU_OPTION: str(int(options.get(MTU_OPTION, 1500)) - _IPV6_EXTRA_BYTES)}

@@ -40,7 +40,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True):
-    """One entry of a list.
+    """One entry of a container's allow-list for outgoing traffic, such as `example.com:443` or `10.0.0.0/8:5432`.
 
     Attributes:
         host: A name in lower case, which may begin with `*.`; or addresses in CIDR notation.
@@ -55,7 +55,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
         return "/" not in self.host
 
     def matches(self, name: str) -> bool:
-        """Whether the entry allows a name, which is in lower case and has no final dot."""
+        """Whether this allow-list entry covers a host name. The name must be in lower case, without a final dot."""
         return self.is_name and (name.endswith(self.host[1:]) if self.host.startswith("*.") else name == self.host)
 
 
@@ -75,16 +75,22 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ports_of_names(self) -> list[tuple[int, int]]:
-        """The distinct port ranges of the entries that have a host name, in ascending order."""
+        """The distinct port ranges of those allow-list entries that have a host name and not an address, sorted."""
         return sorted({destination.ports for destination in self.allowed if destination.is_name})
 
     def range_numbers(self, name: str) -> set[int]:
-        """Return the positions in `ports_of_names`, from 1, of the port ranges that are allowed for a name."""
+        """Return the port ranges that are allowed for a host name, each as its position in `ports_of_names`, from 1.
+
+        For the allow-list `a.org:80,b.org:443`, the name `b.org` gives {2}.
+        """
         allowed = {entry.ports for entry in self.allowed if entry.matches(name)}
         return {number for number, ports in enumerate(self.ports_of_names, 1) if ports in allowed}
 
     def allows_name(self, name: str, port: int) -> bool:
-        """Whether an entry allows this name and port. The name is in lower case and has no final dot."""
+        """Whether an allow-list entry covers this host name and port. With `egress=record`, the answer is always yes.
+
+        The name must be in lower case, without a final dot.
+        """
         return self.records or (is_host_name(name) and any(entry.matches(name) for entry in self._entries_for(port)))
 
     def allows_address(self, address: Address, port: int, *, is_remote: bool, is_named: bool, is_public: bool) -> bool:
@@ -123,11 +129,13 @@ class Action(enum.Enum):
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """A counter of outgoing traffic: how often a container did `action` with `target` during one run.
+    """Counts one kind of outgoing traffic to one target, between a container's start and its exit.
+
+    An example is 14 refused attempts to reach `example.org:443`.
 
     Attributes:
-        target: `HOST:PORT`, followed by `/udp` for UDP; or the host name of a DNS look-up. "" is the sum of all targets
-            beyond `TARGETS_MAX`.
+        target: `HOST:PORT`, followed by `/udp` for UDP; or the host name of a DNS look-up. Once `TARGETS_MAX` targets
+            are recorded for an action, all further ones are counted together under "".
     """
 
     action: Action
@@ -136,14 +144,17 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sentence(self) -> str:
-        """For example `tried to reach example.org:443 14 times`."""
+        """This counter in words, such as `tried to reach example.org:443 14 times`."""
         verb = {Action.REFUSED: "tried to reach", Action.LOOKUP: "tried to look up", Action.REACHED: "reached"}
         others = "other names" if self.action is Action.LOOKUP else "other destinations"
         return f"{verb[self.action]} {self.target or others} {'once' if self.count == 1 else f'{self.count} times'}"
 
 
 def egress_policy(host: HostConfig) -> EgressPolicy | None:
-    """Return a container's policy, or None if it has none. Raises Rejected(INVALID)."""
+    """Parse a container's `--security-opt egress=...`, which limits or records its outgoing traffic.
+
+    Returns None if the container has no such option. Raises Rejected(INVALID) if the option is malformed.
+    """
     lists = tuple(security_options(host, "egress"))
     try:
         return parse_policy(lists) if lists else None
@@ -152,19 +163,25 @@ def egress_policy(host: HostConfig) -> EgressPolicy | None:
 
 
 def egress_entries(host: HostConfig) -> list[str]:
-    """Return the entries of a container's list as they were given; none if it has no list."""
+    """Return the comma-separated entries of a container's `egress` security options, without parsing them.
+
+    The result is empty if the container has no such option.
+    """
     return [entry.strip() for text in security_options(host, "egress") for entry in text.split(",")]
 
 
 def with_egress(host: HostConfig, entries: str) -> HostConfig:
-    """Return the configuration with this list in place of its own."""
+    """Return a copy of a `HostConfig` in which `egress=<entries>` replaces all existing `egress` security options."""
     others = (option for option in host.security_opt or () if not option.startswith(("egress=", "egress:")))
     return msgspec.structs.replace(host, security_opt=(*others, f"egress={entries}"))
 
 
 @cached(bytes_max=1 << 20)
 def parse_policy(lists: tuple[str, ...]) -> EgressPolicy:
-    """Parse lists of entries that are separated by commas. Raises ValueError."""
+    """Parse the values of `egress` options, such as `example.com:443,10.0.0.0/8:*`, into one policy.
+
+    Raises ValueError if they are invalid.
+    """
     entries = list(dict.fromkeys(entry.strip().lower() for text in lists for entry in text.split(",")))
     if entries in ([RECORD], [NONE]):
         return EgressPolicy(records=entries == [RECORD])
@@ -177,7 +194,7 @@ def parse_policy(lists: tuple[str, ...]) -> EgressPolicy:
 
 
 def is_host_name(name: str) -> bool:
-    """Whether a text is a name in lower case, without a wildcard or a final dot."""
+    """Whether a text is a valid host name in lower case, without a wildcard or a final dot."""
     return len(name) <= _NAME_LENGTH_MAX and "*" not in name and _NAME.fullmatch(name) is not None
 
 
@@ -202,7 +219,10 @@ def _parse_destination(entry: str) -> Destination:
 
 
 def increases(known: Sequence[Attempt], counted: Iterable[Attempt]) -> tuple[Attempt, ...]:
-    """Return the counts that are higher than the known ones. Targets beyond TARGETS_MAX are summed up under ""."""
+    """Return those traffic counters of `counted` that are new, or higher than in `known`.
+
+    At most `TARGETS_MAX` targets are tracked for each action. Further targets are added up under the target "".
+    """
     before = {(attempt.action, attempt.target): attempt.count for attempt in known}
     room = {action: TARGETS_MAX - sum(key[0] is action and bool(key[1]) for key in before) for action in Action}
     counts: dict[tuple[Action, str], int] = {}
@@ -221,14 +241,18 @@ def increases(known: Sequence[Attempt], counted: Iterable[Attempt]) -> tuple[Att
 
 
 def merged(known: Sequence[Attempt], increased: Sequence[Attempt]) -> tuple[Attempt, ...]:
-    """Return the known counts, updated with the result of `increases`."""
+    """Return the traffic counters of `known`, updated and extended by those of `increased`.
+
+    A counter replaces the one with the same action and target. The counts are not added.
+    """
     return tuple({(attempt.action, attempt.target): attempt for attempt in (*known, *increased)}.values())
 
 
 def is_news(known: Sequence[Attempt], increased: Sequence[Attempt]) -> bool:
-    """Return whether increased counts are worth a new event: there is a new target, or the total has at least doubled.
+    """Return whether a container's traffic counters have changed enough to be recorded in a new event.
 
-    Either can happen only a limited number of times in a run, so a container cannot flood the log.
+    That is the case if there is a new target, or if the total has at least doubled. Either can happen only a limited
+    number of times until the container exits, so it cannot flood the event log.
     """
     after = merged(known, increased)
     total_before, total_after = (sum(attempt.count for attempt in attempts) for attempts in (known, after))
@@ -236,13 +260,16 @@ def is_news(known: Sequence[Attempt], increased: Sequence[Attempt]) -> bool:
 
 
 def learned_list(attempts: Iterable[Attempt]) -> str:
-    """Return the egress list that allows every destination that was reached; "" if there was none."""
+    """Turn a container's recorded traffic into a value for `egress=` that allows the destinations that it reached.
+
+    The result is "" if it reached none.
+    """
     reached = (attempt.target for attempt in attempts if attempt.action is Action.REACHED and attempt.target)
     return ",".join(sorted({target.removesuffix("/udp") for target in reached}))
 
 
 def summary(attempts: Sequence[Attempt]) -> str:
-    """Return the most frequent attempts in one line."""
+    """Describe a container's most frequent outgoing connections and DNS look-ups in one line, for a person."""
     rest = len(attempts) - _SUMMARY_MAX
     ordered = sorted(attempts, key=lambda attempt: (not attempt.target, -attempt.count, attempt.target))
     sentences = [attempt.sentence for attempt in ordered[:_SUMMARY_MAX]]

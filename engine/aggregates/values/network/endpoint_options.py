@@ -53,7 +53,10 @@ def interface_name(options: Mapping[str, str] | None) -> str:
 
 
 def sysctls(options: Mapping[str, str] | None) -> Mapping[str, str]:
-    """Return the values by sysctl name, still with the placeholder: `net.ipv4.conf.IFNAME.log_martians`."""
+    """Return the sysctls that an endpoint's driver options set, as values by name.
+
+    The names have the placeholder `IFNAME` for the interface, as in `net.ipv4.conf.IFNAME.log_martians`.
+    """
     values = {}
     for setting in filter(None, (options or {}).get(SYSCTLS, "").split(",")):
         name, _, value = setting.partition("=")
@@ -63,11 +66,17 @@ def sysctls(options: Mapping[str, str] | None) -> Mapping[str, str]:
 
 
 def wants_ipv6(options: Mapping[str, str] | None, container_sysctls: Mapping[str, str] | None) -> bool:
-    """Whether neither the endpoint's sysctls nor those of its container turn IPv6 off."""
+    """Whether IPv6 stays enabled on a container's network interface.
+
+    It can be disabled by a sysctl in the endpoint's driver options, or by a sysctl of the container.
+    """
     return has_ipv6(container_sysctls) and sysctls(options).get("net.ipv6.conf.IFNAME.disable_ipv6", "0").strip() == "0"
 
 
 def of_interface(values: Mapping[str, str], interface: str) -> dict[str, str]:
-    """Replace the placeholder by the interface's name; dots in the name become slashes."""
+    """Replace the placeholder `IFNAME` in sysctl names by the name of a network interface.
+
+    Dots in the interface's name become slashes, so `eth0.100` gives `net.ipv4.conf.eth0/100.forwarding`.
+    """
     escaped = interface.replace(".", "/")
     return {name.replace(f".{_PLACEHOLDERS[0]}.", f".{escaped}.", 1): value for name, value in values.items()}

@@ -28,7 +28,7 @@ class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A route to a destination in CIDR notation. `next_hop` is "" if the destination is on the link."""
+    """A route to `destination`, which is in CIDR notation. `next_hop` is "" if no gateway is needed to reach it."""
 
     destination: str
     next_hop: str = ""
@@ -39,12 +39,12 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PluginLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a network plugin has made for an endpoint.
+    """The network interface and the routes that a network plugin provides for a container's endpoint.
 
     Attributes:
-        source: The interface on the host that the container gets, if any.
+        source: The name of the host interface that is moved into the container, or "".
         prefix: The prefix of the interface's name inside the container.
-        gateway_service: A container without a gateway is to get one from the engine.
+        gateway_service: The plugin allows the engine to provide a default gateway if the container has none.
     """
 
     source: str = ""
@@ -54,7 +54,10 @@ class PluginLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A container's endpoint on a network, as allocated. Addresses have no prefix length; it has its own field."""
+    """A container's connection to one network, with the addresses that were allocated for it.
+
+    The IP addresses are stored without a prefix length. The prefix lengths have their own fields.
+    """
 
     endpoint_id: str
     network_id: str
@@ -116,7 +119,8 @@ class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         name: The network's name as the user gave it, or else the network's own.
         network_id: "" until the container has joined.
         config: The user's settings for the endpoint.
-        secrets: The complete `driver_opts`, if those in `config` have placeholders (secrets.py).
+        secrets: The complete `driver_opts`, encrypted. It is set if secret values in `config` were replaced by
+            placeholders (see secrets.py).
     """
 
     name: str
@@ -125,7 +129,10 @@ class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     secrets: EncryptedValue | None = None
 
     def opened(self, decrypt: Decrypt) -> NetworkAttachment:
-        """Return the attachment with its complete options. It must not enter the log."""
+        """Return this attachment with its secret driver options decrypted.
+
+        The returned value must not be written to the event log.
+        """
         if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
         config = replace(self.config, driver_opts=msgspec.json.decode(plaintext, type=dict[str, str]))

@@ -18,10 +18,13 @@ class GrantKind(enum.Enum):
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One thing that a plugin holds for the engine.
+    """A resource that a network or IPAM plugin has reserved or created for the engine, such as an IP address.
+
+    The engine records it, because it must later ask the plugin to release it.
 
     Attributes:
-        owner: The id of an endpoint, or in a swarm's log of a task, service or attachment; "" for the network itself.
+        owner: The id of the endpoint that uses the resource. In the event log of a swarm, it is the id of a task, a
+            service or a network attachment. It is "" if the resource belongs to the network itself.
         subnet: The subnet of a pool, or of the pool that an address is from.
     """
 

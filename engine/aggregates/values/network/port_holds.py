@@ -14,7 +14,7 @@ HOLD_S_MAX = 120
 
 
 class HoldReason(enum.Enum):
-    """Why ports are held.
+    """Why the engine holds a container's published ports, so that new connections wait instead of being refused.
 
     Attributes:
         STOPPING: The container is about to get the signal of a stop or a kill.
@@ -28,7 +28,9 @@ class HoldReason(enum.Enum):
 
 
 def labelled_hold_s(labels: Mapping[str, str] | None, default_s: float) -> float | None:
-    """Return for how long a container's label asks to hold its ports.
+    """Return the number of seconds that a container's label `ishmael.hold-ports` asks for.
+
+    For up to that long, new connections to the container's published ports wait while it is down.
 
     Args:
         labels: The container's labels.

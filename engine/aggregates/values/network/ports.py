@@ -27,7 +27,10 @@ Builders and clients expand ranges into single ports, so only handwritten config
 
 
 class PortRange(msgspec.Struct, frozen=True, kw_only=True, order=True):
-    """`8000-8010/tcp`: first <= last, equal for a single port. As a host port, 0 means any."""
+    """A range of ports with its protocol, such as `8000-8010/tcp`.
+
+    `first` is at most `last`, and they are equal for a single port. As a host port, 0 means any free port.
+    """
 
     first: int
     last: int
@@ -101,7 +104,9 @@ def normalized_bindings(
 
 
 def check_image_ranges(exposed: Iterable[str]) -> None:
-    """Limit the ports that an image exposes by ranges, because a container gets an entry for each of them.
+    """Check that the port ranges which an image exposes, such as `8000-8010/tcp`, are not too large in total.
+
+    The limit exists because a container gets a separate entry for every port of a range.
 
     Raises:
         Rejected: A range is invalid, or there are too many ports in them.
@@ -144,7 +149,7 @@ def port_requests(
     *,
     default_addresses: Sequence[str] = ANY_ADDRESSES,
 ) -> tuple[PortRequest, ...]:
-    """Return the requests for all ports that a container publishes, in the order of its own ports.
+    """Turn a container's `-p` and `-P` options into requests for host ports, sorted by container port.
 
     Args:
         exposed: `ExposedPorts`.

@@ -38,14 +38,16 @@ _UNICAST = ("0.0.0.0/0", "2000::/3")
 
 
 class Verdict(NamedTuple):
-    """One row of the table."""
+    """States whether the addresses of one subnet belong to the public internet."""
 
     subnet: Subnet
     is_public: bool
 
 
 def verdicts(excluded: Iterable[Subnet]) -> list[Verdict]:
-    """Return a table in which the first row that contains an address decides. An address without a row is not public.
+    """Return a table of subnets that tells which IP addresses belong to the public internet.
+
+    The first row whose subnet contains an address decides. An address that is in no row is not public.
 
     Args:
         excluded: Subnets that are not public for this host, such as those of its LAN.
@@ -60,7 +62,11 @@ def verdicts(excluded: Iterable[Subnet]) -> list[Verdict]:
 
 
 def is_public(address: IPv4Address | IPv6Address, table: Iterable[Verdict]) -> bool:
-    """Judge an address by a result of `verdicts`."""
+    """Return whether an IP address belongs to the public internet.
+
+    `table` comes from `verdicts`. Its first row that contains the address decides. Without such a row, the address is
+    not public.
+    """
     return next((row.is_public for row in table if address in row.subnet), False)
 
 

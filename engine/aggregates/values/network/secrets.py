@@ -13,7 +13,10 @@ PUBLIC_OPTIONS = frozenset({"parent", "macvlan_mode", "ipvlan_mode", "ipvlan_fla
 
 
 def masked(options: Options) -> Options:
-    """Return the options with a placeholder for each secret value."""
+    """Return the driver options of a network or an endpoint, with possibly secret values replaced by a placeholder.
+
+    Empty values and Docker's own options, such as `parent` and `com.docker.network.*`, are kept.
+    """
     return {
         name: value if not value or name in PUBLIC_OPTIONS or name.startswith(PUBLIC_PREFIX) else PLACEHOLDER
         for name, value in options.items()
@@ -21,5 +24,5 @@ def masked(options: Options) -> Options:
 
 
 def unmasked(options: Options, complete: Options) -> Options:
-    """Return the options with the value from `complete` for each placeholder."""
+    """Restore the secret values in driver options: each placeholder is replaced by the value from `complete`."""
     return {name: complete.get(name, value) if value == PLACEHOLDER else value for name, value in options.items()}

@@ -31,7 +31,7 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One subnet of a network.
 
     Attributes:
-        gateway: "" only if there is none.
+        gateway: The gateway's IP address; "" if the subnet has no gateway.
         ip_range: The part of the subnet that addresses are allocated from, or "".
         auxiliary: Reserved addresses by name, which are never allocated.
     """
@@ -43,7 +43,10 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class AddressPool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One of the `default-address-pools`: `base`, divided into subnets with the prefix length `size`."""
+    """One entry of the setting `default-address-pools`, from which new networks get their subnets.
+
+    The address range `base` is divided into subnets with the prefix length `size`.
+    """
 
     base: str
     size: int
@@ -56,16 +59,20 @@ DEFAULT_POOLS = (
 
 
 def unique_local_pool(host_id: str) -> AddressPool:
-    """Return the host's own IPv6 pool: /64 subnets of a unique local /48 that is derived from host_id (RFC 4193)."""
+    """Return an IPv6 address pool for this host's networks, which is divided into /64 subnets.
+
+    The pool is a /48 of unique local addresses (RFC 4193). Its prefix is derived from `host_id`.
+    """
     global_id = hashlib.sha256(host_id.encode()).digest()[:5]
     base = ipaddress.IPv6Address(b"\xfd" + global_id + bytes(10))
     return AddressPool(base=f"{base}/48", size=64)
 
 
 def parse_prefix(text: str) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface:
-    """Parse `address/length` as strictly as Go's `netip.ParsePrefix`, with which clients read it back.
+    """Parse `address/length` as strictly as Go's `netip.ParsePrefix` does.
 
-    Python would also accept netmasks, zones, and no length at all.
+    Docker's clients use that function to parse the value when the engine returns it. Python alone would also accept
+    netmasks, zones, and a missing length.
 
     Raises:
         ValueError: The text is not in CIDR notation.
@@ -115,9 +122,10 @@ def claim_subnet(subnet: str, networks: Iterable[str]) -> str:
 
 
 def choose_subnet(taken: Iterable[str], pools: Sequence[AddressPool] = DEFAULT_POOLS, *, size: int = 0) -> str:
-    """Return the first free subnet of the pools.
+    """Return the first subnet of the address pools that overlaps none of those in `taken`.
 
-    Taken ranges are skipped at once, so the cost depends on their number, not on the size of a pool.
+    The search jumps over each taken range in one step. Its cost therefore depends on the number of taken ranges, and
+    not on the size of a pool.
 
     Args:
         taken: The subnets of networks, and the destinations of the host's routes.
@@ -181,9 +189,10 @@ def make_pool(
     ip_range: str = "",
     auxiliary: Mapping[str, str] | None = None,
 ) -> Pool:
-    """Return a pool whose gateway is the requested one, or else its first address that is not auxiliary.
+    """Return the `Pool` for one subnet of a network, and choose a gateway if none is requested.
 
-    The caller validates the arguments with `ipam_errors` first.
+    The chosen gateway is the first assignable address that `auxiliary` does not reserve. The caller validates the
+    arguments with `ipam_errors` first.
 
     Raises:
         Rejected: UNAVAILABLE if the subnet is full.
@@ -193,9 +202,10 @@ def make_pool(
 
 
 def next_address(pool: Pool, taken: Collection[str], requested: str, cursor: str) -> str:
-    """Return an address of the pool that is not taken, not the gateway and not auxiliary.
+    """Return a free IP address of a network's subnet: the requested one, or else the next one after `cursor`.
 
-    The first address of a subnet is never allocated, nor the last one of IPv4, except in /31 and /32.
+    The gateway and the reserved (auxiliary) addresses are not free. The first address of a subnet is never allocated,
+    nor is the last one in IPv4. Subnets of one or two addresses, such as /31 and /32, are exempt from that rule.
 
     Args:
         pool: Where to search.
@@ -238,7 +248,10 @@ def pool_of(pools: Sequence[Pool], address: str) -> Pool | None:
 
 
 def by_family(pools: Sequence[Pool]) -> list[tuple[bool, list[Pool]]]:
-    """Return (whether it is IPv6, its pools) for each family that has some, IPv4 first."""
+    """Group a network's subnets by IP version, as pairs (is IPv6, subnets).
+
+    IPv4 comes first. A version without subnets is left out.
+    """
     return [
         (is_ipv6, members)
         for is_ipv6 in (False, True)
@@ -249,9 +262,11 @@ def by_family(pools: Sequence[Pool]) -> list[tuple[bool, list[Pool]]]:
 def next_in_pools(
     pools: Sequence[Pool], taken: Collection[str], requested: str, cursors: Mapping[str, str]
 ) -> tuple[Pool, str]:
-    """Like `next_address`, in the pool that contains the requested address, or else in the first that is not full.
+    """Choose a free IP address from several subnets, and return it with its subnet.
 
-    The pools are of one family, and there is at least one. `cursors` are by subnet.
+    A `requested` address is taken from the subnet that contains it. Otherwise the first subnet that is not full is
+    used. `pools` must not be empty, and must all have the same IP version. `cursors` maps each subnet to the address
+    that was allocated last in it. Raises Rejected as `next_address` does.
     """
     *first, last = [pool_of(pools, requested) or pools[0]] if requested else pools
     for pool in first:
@@ -376,9 +391,10 @@ def _address_errors(text: str, subnet: IPNetwork) -> list[str]:
 
 
 def mac_address(address: str, seed: bytes) -> str:
-    """Return a locally administered unicast address, derived from an IP address or else from four bytes of `seed`.
+    """Return a MAC address for an interface, derived from its IP address or, without one, from four bytes of `seed`.
 
-    The same IP address keeps the same MAC address, so the caches of its neighbours stay correct.
+    The result is a locally administered unicast address. The same IP address always gives the same MAC address, so the
+    ARP and neighbour caches of other hosts stay correct.
     """
     if ":" in address:
         return (b"\x06" + hashlib.sha256(address.encode()).digest()[:5]).hex(":")

@@ -54,7 +54,7 @@ _REASONS = {
 
 
 def base36(data: bytes, length: int) -> str:
-    """Return a number in base 36, with leading zeros."""
+    """Format bytes as a big-endian number in base 36, padded with leading zeros to `length` digits."""
     number = int.from_bytes(data, "big")
     digits = ""
     while number:
@@ -69,9 +69,10 @@ def new_id(random: bytes) -> str:
 
 
 def refused(code: str, message: str) -> Rejected:
-    """Return a refusal as clients of dockerd read it, with gRPC's code in front of the message.
+    """Return the error for a refused swarm request, worded like dockerd's: `rpc error: code = NotFound desc = ...`.
 
-    Clients compare the whole text (docker-py: `update out of sequence`).
+    `code` is the name of a gRPC status code. The wording matters, because clients compare the whole text. For example,
+    docker-py does so for `update out of sequence`.
     """
     return Rejected(_REASONS.get(code, Reason.SYSTEM), f"rpc error: code = {code} desc = {message}")
 
@@ -86,7 +87,10 @@ LABELS_ONLY = "only updates to Labels are allowed"
 
 
 def check_version(current: int, requested: int) -> None:
-    """Check that an update names the current version, as read by its client. Raises Rejected."""
+    """Raise Rejected if a client tries to update a swarm object that has changed since the client read it.
+
+    `requested` is the version that the client read, and `current` is the object's version now.
+    """
     if current != requested:
         raise refused("Unknown", OUT_OF_SEQUENCE)
 
@@ -115,7 +119,9 @@ class Availability(enum.Enum):
 
 
 class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
-    """A server with CFSSL's API that signs for the managers.
+    """An external certificate authority, which signs the nodes' certificates on behalf of the swarm's managers.
+
+    It is a server with the API of CFSSL.
 
     Attributes:
         certificate: The server's root certificate, as PEM; "" for the swarm's current one.
@@ -127,10 +133,11 @@ class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a swarm. The defaults are those of a new one.
+    """The settings of a swarm. The defaults are those of a new swarm.
 
-    Of the Raft settings, only the two under Attributes have an effect. The others are only stored and shown by inspect:
-    the engine always keeps all archived segments, and its election timeout is always ten ticks of 0.1 s.
+    Of the Raft settings, only the two under Attributes have an effect. The others are only stored and shown by inspect.
+    The engine moves old events of the swarm's log into archived segments, and always keeps all of these. Its election
+    timeout is always ten ticks of 0.1 s.
 
     Attributes:
         snapshot_interval: The number of events in one archived segment.
@@ -151,7 +158,7 @@ class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
     external_cas: tuple[ExternalCA, ...] = ()
 
     def check(self) -> None:
-        """Validate the settings, of which 0 means the default. Raises Rejected with swarmkit's messages."""
+        """Raise Rejected, with swarmkit's message, if a setting is out of range. A value of 0 is always accepted."""
         if self.certificate_expiry_ns and self.certificate_expiry_ns < CERTIFICATE_EXPIRY_MIN_NS:
             raise refused("InvalidArgument", "minimum certificate expiry time is: 1h0m0s")
         if self.heartbeat_period_ns < 0:
@@ -161,10 +168,13 @@ class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The place in the swarm's log at which `--force-new-cluster` ended the old history and began a new one.
+    """The position in a swarm's event log at which `docker swarm init --force-new-cluster` was run.
+
+    That command makes one surviving manager the only manager. Events after this position belong to the new cluster.
 
     Attributes:
-        seal: The log's chain hash at `position`, the last event of the old history, in hexadecimal.
+        seal: The value of the log's hash chain at `position`, in hexadecimal. `position` is the last event from before
+            the command.
         uncertain_from: The position of the first event that was kept although Raft was not known to have committed it;
             `position` + 1 if there is none.
     """
@@ -175,7 +185,10 @@ class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrustRoot(msgspec.Struct, frozen=True, kw_only=True):
-    """The root certificate that nodes trust, PEM; its subject and public key, DER."""
+    """The public part of a swarm's root CA certificate, which the nodes trust.
+
+    `certificate` is in PEM. `subject` and `public_key` are in DER.
+    """
 
     certificate: str = ""
     subject: bytes = b""
@@ -187,7 +200,8 @@ class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         key: The root's private key, as encrypted PEM.
-        cross: The same root signed by the previous one, as PEM, for nodes that do not trust this one yet.
+        cross: This root certificate, cross-signed by the previous root, as PEM. Nodes that do not trust the new root
+            yet need it.
     """
 
     trust: TrustRoot
@@ -197,7 +211,10 @@ class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Driver(msgspec.Struct, frozen=True, kw_only=True):
-    """A named driver with options. It fills in the templates of secrets and configs, or has the value of a secret."""
+    """The name and the options of a driver for a swarm's secret or config.
+
+    A templating driver renders the content as a template. A secret driver supplies the secret's value.
+    """
 
     name: str
     options: Mapping[str, str] = {}
@@ -213,11 +230,11 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CsiNode(msgspec.Struct, frozen=True, kw_only=True):
-    """What a CSI plugin says about its node.
+    """What a CSI storage plugin reports about the swarm node on which it runs.
 
     Attributes:
-        node_id: The plugin's own name for it.
-        volumes_max: The most volumes; 0 for no limit.
+        node_id: The id by which the plugin knows the node.
+        volumes_max: The largest number of the plugin's volumes that the node can use at once; 0 for no limit.
     """
 
     plugin: str
@@ -233,7 +250,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
         plugins: The node's plugins, each as (type, name).
         trust: The root certificate that has signed the node's certificate.
         data_address: The IP address for the traffic of containers.
-        generic_resources: Amounts by kind. A named resource has a key such as `GPU=name`, and the amount 1.
+        generic_resources: The node's user-defined resources, as amounts by kind. A resource with an individual name has
+            a key such as `GPU=name`, and the amount 1.
     """
 
     hostname: str = ""

@@ -33,7 +33,7 @@ class AccessMode(Value, frozen=True, kw_only=True):
 
 
 class Topology(Value, frozen=True, kw_only=True):
-    """A part of the swarm in a plugin's terms, such as a region and a zone."""
+    """A location in the terms of a CSI storage plugin, such as a region and a zone."""
 
     segments: Mapping[str, str] = {}
 
@@ -44,18 +44,18 @@ class TopologyRequirement(Value, frozen=True, kw_only=True):
 
 
 class CapacityRange(Value, frozen=True, kw_only=True, omit_defaults=False):
-    """The bounds of a volume's size. 0 leaves a bound to the plugin."""
+    """The minimum and the maximum size of a cluster volume, in bytes. With 0, the storage plugin chooses that limit."""
 
     required_bytes: Count = 0
     limit_bytes: Count = 0
 
 
 class VolumeSecret(Value, frozen=True, kw_only=True):
-    """A secret that the volume's plugin gets.
+    """A swarm secret that is passed to the CSI plugin of a cluster volume.
 
     Attributes:
         key: The name under which the plugin gets the value.
-        secret: The secret's id; in a request also its name.
+        secret: The secret's id. A request may give the secret's name instead.
     """
 
     key: str = ""
@@ -66,7 +66,8 @@ class ClusterVolumeSpec(Value, frozen=True, kw_only=True):
     """The settings of a cluster volume, as a user has requested them.
 
     Attributes:
-        availability: `active`; `pause` for no new tasks; or `drain` for no tasks.
+        availability: `active` if tasks may use the volume, `pause` if no new tasks may, or `drain` if existing tasks
+            must stop using it too.
     """
 
     group: str = ""
@@ -87,11 +88,14 @@ class VolumeSettings(Value, frozen=True, kw_only=True):
     spec: ClusterVolumeSpec = field(default=ClusterVolumeSpec(), name="ClusterVolumeSpec")
 
     def is_of(self, plugin: str) -> bool:
-        """Return whether the volume belongs to a plugin, whose name includes its tag."""
+        """Return whether the named plugin is this volume's driver. The volume's `driver` may omit the tag `:latest`."""
         return plugin in (self.driver, f"{self.driver}:latest")
 
     def masked(self) -> VolumeSettings:
-        """Return the settings with a placeholder for each option and mount flag, which may be credentials."""
+        """Return a copy in which placeholders replace the values of driver options and the mount flags.
+
+        These values may contain credentials.
+        """
         mode = self.spec.access_mode
         if mode.mount_volume is not None:
             flags = (PLACEHOLDER,) * len(mode.mount_volume.mount_flags)
@@ -101,11 +105,11 @@ class VolumeSettings(Value, frozen=True, kw_only=True):
 
 
 class VolumeInfo(Value, frozen=True, kw_only=True):
-    """What a plugin has created.
+    """What a CSI plugin reports about a cluster volume that it has created.
 
     Attributes:
-        volume_id: The plugin's own id.
-        accessible_topology: Empty if the volume can be used everywhere.
+        volume_id: The id by which the plugin knows the volume.
+        accessible_topology: The locations, such as zones, from which the volume can be used; empty for everywhere.
     """
 
     capacity_bytes: int = 0
@@ -114,12 +118,15 @@ class VolumeInfo(Value, frozen=True, kw_only=True):
     accessible_topology: tuple[Topology, ...] = ()
 
     def masked(self) -> VolumeInfo:
-        """Return a copy with a placeholder for each value of the context, because plugins repeat the options there."""
+        """Return a copy in which a placeholder replaces each value of `volume_context`.
+
+        Plugins copy the volume's options into that field, and the options may contain credentials.
+        """
         return replace(self, volume_context=dict.fromkeys(self.volume_context, PLACEHOLDER))
 
 
 class CsiVolume(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a volume that a call of its CSI plugin needs.
+    """The facts about a cluster volume that the engine needs in order to call the volume's CSI plugin.
 
     Attributes:
         id: The swarm's id of the volume.

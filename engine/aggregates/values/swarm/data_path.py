@@ -1,4 +1,7 @@
-"""How packets of a swarm's containers travel from one node: what the driver `Overlays` sets up in the kernel."""
+"""Describes how one swarm node exchanges container traffic with the others: its tunnels and its routing mesh.
+
+The driver `Overlays` sets up the kernel according to these values.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ VirtualIPs = Mapping[str, tuple[str, ...]]
 
 
 class DataPeer(msgspec.Struct, frozen=True, array_like=True):
-    """A node in the data path.
+    """A swarm node as one end of the tunnels that carry container traffic between nodes.
 
     Attributes:
-        number: 1 to 65534, unique in the swarm.
-        address: The node's IP address, of the same family for all nodes.
+        number: Identifies the node within the swarm; from 1 to 65534.
+        address: The node's IP address. Either all nodes use IPv4, or all use IPv6.
         key: The node's public key for WireGuard, or b"".
     """
 
@@ -34,7 +37,7 @@ class DataPeer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PathFault(msgspec.Struct, frozen=True, array_like=True):
-    """A path to another node on which probes get no reply.
+    """Reports that test packets which this node sends through a tunnel to another swarm node get no reply.
 
     Attributes:
         peer: The other node's number.
@@ -48,12 +51,12 @@ class PathFault(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
-    """Joins the bridge of an overlay network to those of other nodes.
+    """A VXLAN tunnel, which connects this node's bridge of an overlay network to the bridges on other nodes.
 
     Attributes:
         mtu: The MTU of the containers' interfaces.
-        remotes: For each address of a container elsewhere, its MAC address and its node. Only those nodes may send
-            into the tunnel.
+        remotes: Maps the IP address of each container on another node to its MAC address and its node. Only those nodes
+            may send into the tunnel.
     """
 
     network_id: NetworkID
@@ -72,7 +75,8 @@ class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
     """A port that is published in the routing mesh, so that every node accepts connections on it.
 
     Attributes:
-        local: The endpoints of this node's tasks on the gateway bridge, each with its target port.
+        local: The tasks on this node that serve the port. Each is given as its endpoint on `docker_gwbridge`, and the
+            port inside its container.
         remote: The number of tasks behind this port on each other node, by `DataPeer.number`.
     """
 
@@ -87,10 +91,10 @@ class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Mesh(msgspec.Struct, frozen=True, kw_only=True):
-    """The routing mesh.
+    """One node's part of the swarm's routing mesh, which forwards connections on published ports to tasks on any node.
 
     Attributes:
-        bridge: The name of the gateway bridge.
+        bridge: The name of the gateway bridge, through which the mesh reaches the tasks on this node.
         subnet: The subnet of the gateway bridge, in CIDR notation.
         hidden: Client subnets and addresses whose source address is replaced by this node's (SNAT), because on the
             task's node the same address could belong to a different host.
@@ -110,11 +114,13 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataPath(msgspec.Struct, frozen=True, kw_only=True):
-    """All tunnels of one node, and its routing mesh. The default has none.
+    """Everything that one swarm node needs to exchange container traffic with the others.
+
+    That is a tunnel for each of its overlay networks, and the routing mesh. The default value has neither.
 
     Attributes:
         peers: The other nodes.
-        port: The UDP port of VXLAN. WireGuard has the next one.
+        port: The UDP port of VXLAN. WireGuard uses `port` + 1.
     """
 
     own: DataPeer = DataPeer(0, "")

@@ -30,7 +30,7 @@ MONITOR_NS = 5 * SECOND_NS
 
 
 class FileTarget(Value, frozen=True, kw_only=True):
-    """Where a task finds a secret or config. `uid` and `gid` are decimal numbers."""
+    """The file in which a task's container gets a secret or config. `uid` and `gid` are decimal numbers as text."""
 
     name: str = ""
     uid: str = field(default="", name="UID")
@@ -39,7 +39,7 @@ class FileTarget(Value, frozen=True, kw_only=True):
 
 
 class Empty(Value, frozen=True, kw_only=True):
-    """A setting of which only the presence counts."""
+    """A setting without fields, which is turned on by being present, such as `"Global": {}` in a service's mode."""
 
 
 class SecretReference(Value, frozen=True, kw_only=True):
@@ -50,7 +50,11 @@ class SecretReference(Value, frozen=True, kw_only=True):
 
 
 class ConfigReference(Value, frozen=True, kw_only=True):
-    """A service's use of a config: as a `file`, or with `runtime` for a credential spec, which no task sees."""
+    """A service's reference to a swarm config.
+
+    With `file`, the config appears as a file in each task. With `runtime`, it serves as a credential spec, and the
+    tasks do not see it.
+    """
 
     KIND: ClassVar[str] = "config"
     file: FileTarget | None = None
@@ -89,7 +93,7 @@ class CredentialSpec(Value, frozen=True, kw_only=True, omit_defaults=False):
 
     @property
     def sources(self) -> dict[str, str]:
-        """The fields that are set."""
+        """Those of the fields `config`, `file` and `registry` that are not empty, as values by field name."""
         return {kind: place for kind, place in msgspec.structs.asdict(self).items() if place}
 
 
@@ -102,11 +106,11 @@ class Privileges(Value, frozen=True, kw_only=True):
 
 
 class ContainerSpec(Value, frozen=True, kw_only=True):
-    """The container of each task.
+    """The settings of the container that each task of a service runs.
 
     Attributes:
         command: Replaces the image's entrypoint.
-        env: Never stored in clear; see `Revision`.
+        env: The environment variables. The event log never has them in plain text: `Revision.env` holds them encrypted.
         hosts: Lines of /etc/hosts.
     """
 
@@ -164,7 +168,10 @@ class GenericResource(Value, frozen=True, kw_only=True):
 
 
 class Amounts(Value, frozen=True, kw_only=True):
-    """Limits (with pids) or reservations (with generic resources); 0 means none."""
+    """Amounts of CPU, memory and other resources, used as either the limits or the reservations of a task.
+
+    `pids` applies to limits, and `generic_resources` to reservations. 0 means that the amount is not set.
+    """
 
     nano_cpus: int = field(default=0, name="NanoCPUs")
     memory_bytes: int = 0
@@ -217,7 +224,10 @@ class NodePlatform(Value, frozen=True, kw_only=True):
 
 
 class Placement(Value, frozen=True, kw_only=True):
-    """Which nodes may get the tasks. `max_replicas` is for one node, and 0 means unlimited."""
+    """The rules for choosing the nodes that run a service's tasks.
+
+    `max_replicas` is the largest number of the service's tasks on one node. 0 means unlimited.
+    """
 
     constraints: tuple[str, ...] = ()
     preferences: tuple[Preference, ...] = ()
@@ -240,7 +250,10 @@ class PluginPrivilege(Value, frozen=True, kw_only=True, rename="lower"):
 
 
 class PluginSpec(Value, frozen=True, kw_only=True, rename="lower"):
-    """What a task of the runtime `plugin` installs. `remote` is its reference in a registry."""
+    """The plugin that a service installs on its nodes, if the service's runtime is `plugin`.
+
+    `remote` is the plugin's reference in a registry.
+    """
 
     name: str = ""
     remote: str = ""
@@ -255,7 +268,10 @@ class PluginSpec(Value, frozen=True, kw_only=True, rename="lower"):
 
 
 class TaskSpec(Value, frozen=True, kw_only=True):
-    """The template of a service's tasks. A change of the counter `force_update` replaces all of them."""
+    """The template from which a service's tasks are created.
+
+    Changing the counter `force_update` replaces all tasks, even if nothing else has changed.
+    """
 
     container_spec: ContainerSpec = ContainerSpec()
     plugin_spec: PluginSpec | None = None
@@ -278,7 +294,10 @@ class ReplicatedJob(Value, frozen=True, kw_only=True):
 
 
 class ServiceMode(Value, frozen=True, kw_only=True):
-    """The mode of a service, such as replicated or global. A stored spec has exactly one, with all its numbers set."""
+    """The mode of a service: replicated, global, replicated job or global job.
+
+    In a stored spec exactly one field is set, and its counts, such as `replicas`, are filled in.
+    """
 
     replicated: Replicated | None = None
     everywhere: Empty | None = field(default=None, name="Global")
@@ -299,19 +318,19 @@ class ServiceMode(Value, frozen=True, kw_only=True):
 
     @property
     def slots(self) -> int:
-        """The number of replicas or completions; 0 for the global modes."""
+        """The number of replicas of a service, or the total completions of a replicated job; 0 for the global modes."""
         if self.replicated_job is not None:
             return self.replicated_job.total_completions or 0
         return (self.replicated or Replicated()).replicas or 0
 
 
 class UpdatePolicy(Value, frozen=True, kw_only=True):
-    """Docker's `UpdateConfig`.
+    """How a service's tasks are replaced during an update or a rollback. This is Docker's `UpdateConfig`.
 
     Attributes:
-        parallelism: 0 means all slots at once.
+        parallelism: How many tasks are replaced at a time; 0 means all at once.
         failure_action: `pause`, `continue` or `rollback`.
-        monitor: How long after its start the end of a task counts as a failure.
+        monitor: A new task that ends within this time after its start counts as a failure of the update. In ns.
         order: `stop-first` or `start-first`.
     """
 
@@ -327,10 +346,10 @@ DEFAULT_UPDATE = UpdatePolicy(parallelism=1, failure_action="pause", monitor=MON
 
 
 class PortConfig(Value, frozen=True, kw_only=True):
-    """A published port.
+    """A port that a swarm service publishes.
 
     Attributes:
-        published_port: 0 asks for any.
+        published_port: The port on the nodes; 0 asks for any free port.
         publish_mode: `ingress` if every node answers, or `host` if only the task's node does.
     """
 
@@ -356,7 +375,7 @@ class PortConfig(Value, frozen=True, kw_only=True):
 
 
 class EndpointSpec(Value, frozen=True, kw_only=True):
-    """How clients reach a service. `mode` is `vip` or `dnsrr`."""
+    """How clients reach a service. `mode` is `vip` for a virtual IP address, or `dnsrr` for DNS round-robin."""
 
     mode: str = ""
     ports: tuple[PortConfig, ...] = ()
@@ -424,7 +443,7 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
         return replace(self, task_template=replace(self.task_template, log_driver=driver))
 
     def with_network_options(self, options: Iterable[Mapping[str, str]]) -> ServiceSpec:
-        """Return the spec with these `driver_opts` for its networks, in order."""
+        """Return a copy with new `driver_opts` for the service's networks. `options` has one entry per network."""
         pairs = zip(self.task_template.networks, options, strict=True)
         networks = tuple(replace(network, driver_opts=driver_opts) for network, driver_opts in pairs)
         return replace(self, task_template=replace(self.task_template, networks=networks))
@@ -434,15 +453,16 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A spec as the log has it, with its secret values encrypted.
+    """One version of a service's spec as the event log stores it, with its secret values encrypted.
 
-    Revisions of a service with equal values share one ciphertext, so planners compare them without a key.
+    If a secret value is the same in two revisions of a service, they share one ciphertext. Revisions can therefore be
+    compared without decrypting them.
 
     Attributes:
         env: The environment, a JSON list.
         auth: The credentials for the image's registry.
         log_secrets: The secret options of the log driver, a JSON object.
-        mount_secrets: The secret options of volumes (volume_secrets.py).
+        mount_secrets: The secret driver options of volumes (see volume/secrets.py).
         network_secrets: The secret options of endpoints.
     """
 
@@ -454,7 +474,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     network_secrets: EncryptedValue | None = None
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ServiceSpec:
-        """Return the spec with its environment and its secret options."""
+        """Return the service's spec with its environment variables and its secret options decrypted and filled in."""
         spec = self.spec
         if self.env is not None:
             spec = spec.with_env(msgspec.json.decode(decrypt(self.env), type=tuple[str, ...]))

@@ -1,9 +1,9 @@
 """The properties of volume drivers: one record for each driver. Pure.
 
-A volume is a directory of the engine. The options `type`, `device` and `o` of the driver `local` say what is mounted on
-it. The record of another driver translates that driver's options into these. The log stores the translation with the
-volume, so that the volume can be mounted even if the driver is no longer available.
-Source: moby daemon/volume/local.
+A volume is a directory that the engine manages. With the driver `local`, the options `type`, `device` and `o` say what
+is mounted on that directory. Any other driver has a function that translates its options into those of `local`. The
+event log stores the translated options with the volume, so that the volume can be mounted even if its driver is no
+longer available. Source: moby daemon/volume/local.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def of_plugin(name: str) -> VolumeDriver:
-    """Return the record of a plugin's volume driver.
+    """Return the `VolumeDriver` that stands for the volume plugin with this name.
 
-    The plugin checks the options itself.
+    It accepts all options, because the plugin checks them itself.
     """
     return VolumeDriver(name=name, check=lambda _options, _quotas: None, local_options=lambda _options: {PLUGIN: name})
 

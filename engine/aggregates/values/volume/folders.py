@@ -1,6 +1,7 @@
 """The two kinds of data that can have snapshots: volumes, and folders of the host.
 
-Requests and events name both with one string. `parse_data` reads it, and all other code tells them apart by type.
+Requests and events name either kind with a single string: a volume's name or an absolute path. `parse_data` turns that
+string into a `Volume` or a `Folder`, and all other code tells the two apart by type.
 """
 
 from __future__ import annotations
@@ -13,18 +14,19 @@ from engine.aggregates.values.ids import VolumeName
 
 
 class Volume(msgspec.Struct, frozen=True):
-    """A volume by its name. It may not exist."""
+    """Refers to a volume by its name. The volume need not exist."""
 
     kind: ClassVar[str] = "volume"
     name: VolumeName
 
 
 class Folder(msgspec.Struct, frozen=True):
-    """A directory of the host that containers bind.
+    """A directory of the host that containers use as a bind mount.
 
     Attributes:
-        name: Its normalized path, which stands wherever a snapshot has the name of a volume.
-        identity: Distinguishes it from another directory at the same path; "" until the driver has read it.
+        name: The directory's normalized path. A snapshot has this path in place of a volume's name.
+        identity: A value that tells this directory from another one that later has the same path. It is "" until the
+            storage driver has read it from the file system.
     """
 
     kind: ClassVar[str] = "folder"
@@ -41,7 +43,10 @@ def parse_data(name: str, identity: str = "") -> Data:
 
 
 def is_within(data: Data, outer: Data) -> bool:
-    """Return whether a volume or folder is the outer one, or lies in it. Identities are not compared."""
+    """Return whether the volume or host folder `data` is the same as `outer`, or is a subfolder of it.
+
+    Only names and paths are compared, and not the `identity` of folders.
+    """
     return data.name == outer.name or (isinstance(outer, Folder) and data.name.startswith(f"{outer.name.rstrip('/')}/"))
 
 

@@ -1,7 +1,7 @@
-"""Keeps the options of volumes out of the log: `o=username=u,password=p`, and whatever a plugin takes. Pure.
+"""Keeps secret options of volumes, such as `o=username=u,password=p`, out of the event log. Pure.
 
-An option is secret unless it is on the list here. The log has a placeholder for its value, so that rules can still see
-that it is set. The complete options are stored beside it, encrypted.
+An option counts as secret unless this module lists it as public. The log has a placeholder for its value, so that
+validation can still see that the option is set. The complete options are stored beside it, encrypted.
 """
 
 from __future__ import annotations
@@ -29,26 +29,37 @@ class VolumeSecrets(msgspec.Struct, frozen=True):
 
 
 def is_bind(options: Options) -> bool:
-    """Return whether the options bind a folder with plain flags. Its path is as public as that of a bind mount."""
+    """Return whether a volume's options just bind-mount a host folder, as in `o=bind` with `device=/srv/data`.
+
+    `o` must consist of simple flags, without values such as `password=p`. Such options need not be kept secret: the
+    path is as public as that of any bind mount.
+    """
     flags = options.get("o", "").split(",")
     is_plain = all(map(str.isalpha, flags)) and options.get("device", "").startswith("/")
     return is_plain and ("bind" in flags or "rbind" in flags)
 
 
 def masked(options: Options) -> Options:
-    """Return the options with a placeholder for each secret value."""
+    """Return a volume's driver options with each possibly secret value replaced by the placeholder `<sealed>`."""
     public = PUBLIC_OPTIONS | {"o", "device"} if is_bind(options) else PUBLIC_OPTIONS
     return {name: value if not value or name in public else PLACEHOLDER for name, value in options.items()}
 
 
 def split_mounts(mounts: Sequence[Mount]) -> tuple[tuple[Mount, ...], dict[int, Options]]:
-    """Return the mounts with masked options, and the complete options of those that had secrets, by their index."""
+    """Separate the secret volume driver options from a list of mounts.
+
+    The first result is the mounts with placeholders instead of secret values. The second maps the index of each changed
+    mount to its complete options.
+    """
     secrets = {index: options for index, options in enumerate(map(_options_of, mounts)) if masked(options) != options}
     return _with_options(mounts, {index: masked(options) for index, options in secrets.items()}), secrets
 
 
 def joined_mounts(mounts: Sequence[Mount], secrets: bytes) -> tuple[Mount, ...]:
-    """Undo `split_mounts`, given its second result as JSON."""
+    """Put the secret volume driver options back into a list of mounts that has placeholders for them.
+
+    `secrets` is a JSON object that maps the index of a mount to its complete options, as `split_mounts` returns them.
+    """
     return _with_options(mounts, msgspec.json.decode(secrets, type=dict[int, Options]))
 
 
