@@ -1,4 +1,5 @@
-"""The pure core of the engine: the rules of each aggregate.
+"""The business rules of the engine, as functions without I/O.
 
-An aggregate's module or package has, in this order: commands, events, state, lifecycle table, `decide`.
+An aggregate is one kind of object, such as a container or a volume, whose changes are stored as events. The module or
+package of an aggregate has, in this order: commands, events, state, lifecycle table, `decide`.
 """

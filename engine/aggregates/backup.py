@@ -1,6 +1,7 @@
-"""The backups of one Compose project: how the last one has ended, how often they are due, and an unfinished restore.
+"""The backup status of one Compose project.
 
-The backups themselves are in a repository of restic, which only the client knows. See docs/reference/backups.md.
+The engine records the result of the last backup, the expected time between backups, and any unfinished restore. The
+backups themselves are in a restic repository, which only the client knows. See docs/reference/backups.md.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ MountPoints = Mapping[str, tuple[str, ...]]
 
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What an unfinished restore has written, and may therefore write again.
+    """The progress of a `docker backup restore` that has not finished.
+
+    If the user repeats the command, it may overwrite the data that the first attempt has written.
 
     Attributes:
-        key: Stands for the backup and the places to which it goes.
-        folders: The identity of each folder that was empty when the restore took it, by its path.
-        has_data: The volumes and folders of the backup's snapshot are imported.
+        key: Identifies this restore: the backup that it reads, and the destinations that it writes to.
+        folders: The host folders that were empty when the restore began to use them. Each path maps to an id that
+            distinguishes the directory from a later one at the same path.
+        has_data: The volumes and folders in the backup have been imported.
     """
 
     key: str
@@ -41,7 +45,10 @@ class BackupCommand(Command, frozen=True, kw_only=True):
 
 
 class WatchBackups(BackupCommand, frozen=True, kw_only=True):
-    """Expect a backup at this interval. Does nothing for 0, or if that is the interval already."""
+    """Tell the engine to expect a backup of the project every `every_ns` nanoseconds.
+
+    Does nothing if `every_ns` is 0, or equals the current interval.
+    """
 
     at: int
     every_ns: int
@@ -55,7 +62,10 @@ class EndBackup(BackupCommand, frozen=True, kw_only=True):
 
 
 class BeginRestore(BackupCommand, frozen=True, kw_only=True):
-    """Begin or repeat a restore. Another key takes the place of an unfinished one."""
+    """Begin to restore a project from a backup, or repeat an unfinished restore.
+
+    If an unfinished restore has the same `restore_key`, its progress is kept. Otherwise the new restore replaces it.
+    """
 
     restore_key: str
     folders: Mapping[str, str]
@@ -74,7 +84,10 @@ class ResetBackups(BackupCommand, frozen=True, kw_only=True):
 
 
 class BackupsWatched(Event, frozen=True, kw_only=True):
-    """From now on, it is a condition if no backup succeeds for twice this interval."""
+    """The engine now expects a backup every `every_ns` nanoseconds.
+
+    It reports a problem if no backup succeeds for twice that time.
+    """
 
     NAME: ClassVar[str] = "backup.watched"
     at: int
@@ -101,7 +114,10 @@ class BackupFailed(Event, frozen=True, kw_only=True):
 
 
 class RestoreProgressed(Event, frozen=True, kw_only=True):
-    """A restore has begun, or has written more. Until it ends, the project gets no containers."""
+    """A restore from a backup has begun, or has written more data.
+
+    The project can get no containers until the restore has ended.
+    """
 
     NAME: ClassVar[str] = "backup.restore_progressed"
     restore: Restore
@@ -122,7 +138,7 @@ BackupCommands = WatchBackups | EndBackup | BeginRestore | ReportDataImported | 
 
 
 class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One project. Times are in ns, and 0 means never.
+    """The backup status of one Compose project. Times are in ns, and 0 means never.
 
     Attributes:
         backup_id: The id of the last backup that has succeeded.
@@ -199,7 +215,10 @@ def _restore(state: BackupState, key: str) -> Restore:
 
 
 def unfinished_restore(project: str) -> str:
-    """Return the reason why a project gets no containers and no backup, with the remedy."""
+    """Return the error message for a project whose restore from a backup has not finished.
+
+    Such a project can get no containers and no new backup. The message says how to finish or cancel the restore.
+    """
     remedy = f"run `docker backup restore` again as before, or give it up with `docker backup reset {project}`"
     return f"the restore of the project {project} has not finished: {remedy}"
 

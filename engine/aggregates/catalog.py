@@ -1,4 +1,7 @@
-"""The deciders of all aggregates in a node's own log. swarm_catalog.py lists those of a swarm's log.
+"""Lists the deciders of all aggregates that an engine stores in its own event log.
+
+A decider holds the rules of one kind of object, such as containers. swarm_catalog.py lists the deciders for the
+replicated log of a swarm.
 
 Callers also pass a decider to say which type of state they want: `state(CONTAINER, id)` returns a `ContainerState`.
 """

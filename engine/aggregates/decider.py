@@ -28,8 +28,9 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         NAME: The stored name, which never changes.
-        SCHEMA: The version of the fields. engine/eventlog/upcasters.py has an upcaster for each older one.
-        PROTOCOL: In a swarm's log, the version that the swarm needs for this event (values/swarm/cluster.py).
+        SCHEMA: The version of the event's fields. engine/eventlog/upcasters.py converts records of older versions.
+        PROTOCOL: The lowest protocol version that a swarm must have before this event may be written to its log
+            (values/swarm/cluster.py).
     """
 
     NAME: ClassVar[str]
@@ -49,12 +50,12 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """The id part of this command's stream (`container:<key>`)."""
+        """The id of the object that this command changes, such as `4f5e...` for the stream `container:4f5e...`."""
         raise NotImplementedError
 
 
 class Decider(msgspec.Struct, Generic[S], frozen=True, kw_only=True):
-    """The rules of one aggregate.
+    """The rules for one kind of object: which events a command produces, and how events change the state.
 
     Attributes:
         name: The prefix of its streams.
@@ -62,7 +63,7 @@ class Decider(msgspec.Struct, Generic[S], frozen=True, kw_only=True):
         decide: Returns the events of a command, or raises Rejected.
         evolve: Returns the state after an event.
         terminal: Returns whether a stream has ended, so that caches may drop its state.
-        endings: Events that always make the state terminal, so that the events before them need not be folded.
+        endings: The event types that always end a stream. To load a state, the events before one can be skipped.
     """
 
     name: str
@@ -94,7 +95,7 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recorded(msgspec.Struct, frozen=True, kw_only=True):
-    """An event with its envelope, as read from the log.
+    """An event as read from the log, together with its metadata, such as its position and time.
 
     Attributes:
         position: The event's position in the log, from 1, without gaps.
@@ -122,10 +123,10 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def originator_id(self) -> str:
-        """The stream, under the name that `eventsourcing` expects of a domain event."""
+        """An alias of `stream`. The library `eventsourcing` expects this attribute on an event."""
         return self.stream
 
     @property
     def originator_version(self) -> int:
-        """The version, under the name that `eventsourcing` expects of a domain event."""
+        """An alias of `version`. The library `eventsourcing` expects this attribute on an event."""
         return self.version

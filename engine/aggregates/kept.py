@@ -29,7 +29,10 @@ from engine.lib.errors import Reason, Rejected
 
 
 class ObjectKind(enum.Enum):
-    """The kind of a removed object. Only the first four kinds can be restored; the others are only listed."""
+    """The kind of a removed object.
+
+    `docker undo` can restore containers, networks, volumes and images. It only lists the other kinds.
+    """
 
     CONTAINER = "container"
     NETWORK = "network"
@@ -50,11 +53,11 @@ ObjectKey = tuple[ObjectKind, str]
 
 
 class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An image, or only some of its names.
+    """What `docker undo` needs to restore a removed image, or removed tags of an image that still exists.
 
     Attributes:
         deleted: Whether the image itself was removed.
-        target: What the image's id referred to.
+        target: The manifest or index that was recorded under the image's id.
         tags: The removed tags, with their targets.
         digests: The removed repository digests, with their targets.
         documents: The manifests and indexes that led to the image, and the attestations and artifacts in those.
@@ -77,7 +80,7 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return tuple(layer.chain_id for layer in self.added.layers)
 
     def platforms(self) -> dict[Digest, Platform]:
-        """Return the platform with which to pull the image, by the digests of its indexes and manifests."""
+        """Map the digest of each manifest or index of the image to the platform to request when pulling it."""
         image_id = self.added.config.digest
         own = self.added.platform
         manifests = (manifest for manifest in self.documents.manifests if manifest.config.digest == image_id)
@@ -131,7 +134,10 @@ class KeptCommand(Command, frozen=True, kw_only=True):
 
 
 class KeepObject(KeptCommand, frozen=True, kw_only=True):
-    """See `ObjectKept`."""
+    """Record an object that is being removed, so that `docker undo` can restore it until `until` (ns).
+
+    `by` is the request that removes it. If its files are not kept, `lost` says why.
+    """
 
     BEGINS: ClassVar[bool] = True
     removed: RemovedObject
@@ -147,9 +153,9 @@ class ReportKeptSize(KeptCommand, frozen=True, kw_only=True):
 
 
 class DiscardKept(KeptCommand, frozen=True, kw_only=True):
-    """Delete the kept files and the encryption key of a removed object. With `forget`, delete the record too.
+    """Delete the files and the encryption key that were kept so that `docker undo` could restore an object.
 
-    Does nothing while the object is being restored.
+    With `forget`, the object is no longer listed either. Does nothing while the object is being restored.
     """
 
     reason: str
@@ -161,9 +167,10 @@ class ReportKeptDiscarded(KeptCommand, frozen=True, kw_only=True):
 
 
 class RestoreKept(KeptCommand, frozen=True, kw_only=True):
-    """Mark a record as being restored, in one transaction with the commands that create the object again.
+    """Mark a removed object as being restored by `docker undo`.
 
-    Rejected if the object's files were discarded meanwhile.
+    The same transaction has the commands that create the object again. It is rejected if the object's files were
+    discarded meanwhile.
 
     Attributes:
         needs_files: False for an image whose content is present for another reason.
@@ -176,13 +183,16 @@ class RestoreKept(KeptCommand, frozen=True, kw_only=True):
 
 
 class ReportKeptRestored(KeptCommand, frozen=True, kw_only=True):
-    """Report that the object exists again. With an `error`, the restore has failed and the record stays."""
+    """Report that `docker undo` has restored a removed object.
+
+    If the restore has failed, `error` says why, and the object stays listed as removed.
+    """
 
     error: str = ""
 
 
 class ObjectKept(Event, frozen=True, kw_only=True):
-    """An object is being removed, and can be restored until a time, in ns.
+    """An object is being removed, and `docker undo` can restore it until `until` (ns).
 
     Attributes:
         by: The request that removes it.
@@ -199,7 +209,7 @@ class ObjectKept(Event, frozen=True, kw_only=True):
 
 
 class KeptMeasured(Event, frozen=True, kw_only=True):
-    """The files of a kept container or volume have this size, in bytes.
+    """The files of a removed container or volume, which are kept for `docker undo`, take `size` bytes.
 
     Attributes:
         is_empty: The volume, or the container's layer, has no data. A container's output does not count.
@@ -217,19 +227,24 @@ class KeptDiscardRequested(Event, frozen=True, kw_only=True):
 
 
 class KeptFilesDiscarded(Event, frozen=True, kw_only=True):
-    """The files and the key are deleted. The record stays, so that `docker undo` can report that they are gone."""
+    """The files and the encryption key of a removed object were deleted.
+
+    The object is still listed, so that `docker undo` can report that its files are gone.
+    """
 
     NAME: ClassVar[str] = "kept.files_discarded"
 
 
 class KeptForgotten(Event, frozen=True, kw_only=True):
-    """The files and the key are deleted, and the object is no longer listed."""
+    """The files and the encryption key of a removed object were deleted, and `docker undo` no longer lists it."""
 
     NAME: ClassVar[str] = "kept.forgotten"
 
 
 class KeptRestoreRequested(Event, frozen=True, kw_only=True):
-    """The same transaction creates the object again. A container that ran is still to be started.
+    """A removed object is being restored. The same transaction creates it again.
+
+    If it is a container that was running before its removal, the engine starts it next.
 
     Attributes:
         stays_stopped: A rollback restores the container, and decides itself whether to start it.
@@ -245,7 +260,7 @@ class KeptRestored(Event, frozen=True, kw_only=True):
 
 
 class KeptRestoreFailed(Event, frozen=True, kw_only=True):
-    """The kernel refused to create the network again."""
+    """A removed network could not be restored, because the kernel refused to create it again."""
 
     NAME: ClassVar[str] = "kept.restore_failed"
     error: str
@@ -290,7 +305,7 @@ class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         size: The size of a container's or volume's files, in bytes; None until they are measured.
-        is_empty: See `KeptMeasured`.
+        is_empty: The volume, or the container's writable layer, has no data. A container's logs do not count.
         forget: The record itself is deleted as soon as its files have been discarded.
         restored_by: The request that restores it.
         error: Why the last attempt to restore it failed.
@@ -311,23 +326,23 @@ class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def is_intact(self) -> bool:
-        """Whether the object's files and key must stay."""
+        """Whether the removed object's files and encryption key are still kept for `docker undo`."""
         return self.status is KeptStatus.KEPT and not self.lost
 
     @property
     def is_listed(self) -> bool:
-        """Whether users see the record."""
+        """Whether `docker undo` lists this removed object."""
         return self.status is KeptStatus.KEPT or (self.status is KeptStatus.DISCARDING and not self.forget)
 
     @property
     def held_image(self) -> RemovedImage | None:
-        """The image whose blobs and layers must stay."""
+        """The deleted image whose blobs and layers are still kept for `docker undo`, or None."""
         image = self.removed.image
         return image if image is not None and image.deleted and self.is_intact else None
 
     @property
     def is_restorable(self) -> bool:
-        """Whether the object can come back: from its files, or from a registry."""
+        """Whether the removed object can be restored: its files are kept, or it is an image that can be pulled."""
         return not self.lost or bool(self.removed.image and self.removed.image.sources)
 
 

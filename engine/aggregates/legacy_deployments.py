@@ -1,7 +1,8 @@
-"""Reads the streams `deployment:SCOPE`, in which versions up to 0.6 recorded every update of a project or container.
+"""Reads the update history that versions up to 0.6 kept for each project or container.
 
-Only two facts are still read: which snapshots the deployments had, and whether a rollback was in progress. The first
-start of a later version takes both over, and ends the stream (operations/upgrade/legacy.py).
+Those versions called each update a deployment, and recorded it in a stream `deployment:SCOPE`. Only two facts are still
+read: which data snapshots were taken, and whether a rollback was in progress. When a later version first starts, it
+converts both and ends the stream (operations/upgrade/legacy.py).
 """
 
 from __future__ import annotations
@@ -17,13 +18,16 @@ from engine.aggregates.values.upgrade import Member
 
 
 class LegacyMember(Member, frozen=True, kw_only=True):
-    """A container in a deployment of version 0.6 or earlier. A rollback starts it if `activity` is "service"."""
+    """A container of a project, as version 0.6 or earlier recorded it for a rollback.
+
+    The rollback starts the container if `activity` is "service".
+    """
 
     activity: str = "service"
 
 
 class LegacyRollback(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields of a rollback that `upgrade.Rollback` still has."""
+    """A rollback as version 0.6 or earlier recorded it. Only fields that `upgrade.Rollback` also has are read."""
 
     wanted: tuple[LegacyMember, ...] = ()
     former: tuple[LegacyMember, ...] = ()
@@ -42,21 +46,24 @@ class EndDeployments(Command, frozen=True, kw_only=True):
 
 
 class DeploymentBegan(Event, frozen=True, kw_only=True):
-    """Only in logs up to version 0.6. `snapshots` has the data of the deployment that has ended."""
+    """A project or container was updated. This event occurs only in logs up to version 0.6.
+
+    `snapshots` names the snapshots that hold its data from before the update.
+    """
 
     NAME: ClassVar[str] = "deployment.began"
     snapshots: tuple[str, ...] = ()
 
 
 class LegacyRollbackRequested(Event, frozen=True, kw_only=True):
-    """Only in logs up to version 0.6."""
+    """A rollback of an update was requested. This event occurs only in logs up to version 0.6."""
 
     NAME: ClassVar[str] = "deployment.rollback_requested"
     rollback: LegacyRollback
 
 
 class LegacyRollbackAborted(Event, frozen=True, kw_only=True):
-    """Only in logs up to version 0.6."""
+    """A rollback was aborted because of `error`. This event occurs only in logs up to version 0.6."""
 
     NAME: ClassVar[str] = "deployment.rollback_aborted"
     error: str
@@ -86,7 +93,7 @@ _OTHER_EVENTS: tuple[type[Any], ...] = tuple(
 
 
 class LegacyState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is left of the deployments of `project/NAME` or `container/NAME`.
+    """The snapshots and the unfinished rollback that version 0.6 or earlier left for a project or container.
 
     Attributes:
         error: Why the rollback was aborted, or "".

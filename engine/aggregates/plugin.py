@@ -1,4 +1,4 @@
-"""Managed plugins: installed, set, enabled, upgraded, removed.
+"""The life cycle of a managed plugin (`docker plugin`): it is installed, configured, enabled, upgraded and removed.
 
 The engine acts first and records afterwards: it writes a plugin's files completely before an event refers to them, and
 waits until a plugin listens before recording it as enabled. So there are no intent events. A crash can only leave files
@@ -25,11 +25,11 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """One version of a plugin.
 
     Attributes:
-        tree: The id of its files.
+        tree: The id under which the plugin's files are stored.
         reference: Where it was pulled from; "" if it was created here.
         service_id: The swarm's service, if one of its tasks has installed the plugin.
         task_id: The task that has installed the plugin.
-        signature: What its pull has verified, if the image policy required it.
+        signature: The signature that was verified when the plugin was pulled, if the image policy required one.
     """
 
     tree: str = ""
@@ -118,7 +118,7 @@ TRANSITIONS: dict[tuple[PluginStatus, type[Event]], tuple[PluginStatus, str]] = 
 
 
 class PluginState(msgspec.Struct, frozen=True, kw_only=True):
-    """One managed plugin. `name` is in its familiar form, with the tag."""
+    """One managed plugin. `name` is the short form that users see, with the tag, such as `vieux/sshfs:latest`."""
 
     plugin_id: str
     status: PluginStatus = PluginStatus.ABSENT

@@ -32,7 +32,7 @@ RESUMED = "-resumed"
 
 
 def volume_of(reference: str) -> VolumeName:
-    """Return the volume or the folder in a snapshot's reference."""
+    """Return the volume name or folder path in a snapshot's reference, such as `data` for `data@monday`."""
     return VolumeName(reference.rpartition("@")[0])
 
 
@@ -57,8 +57,9 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         source: The volume, folder or snapshot that is copied; "" for an archive.
         labels: The volume's labels. A restore uses them if it has to create the volume again.
         limit: The volume's option `size`, or "".
-        keep_for_ns: How long the engine keeps it, unless an upgrade needs it. None for a user's snapshot.
-        identity: See `Folder`.
+        keep_for_ns: How long the snapshot is kept, in ns. It stays longer if an upgrade needs it. None for a snapshot
+            that a user has taken, which does not expire.
+        identity: For a folder, an id that distinguishes the directory from a later one at the same path.
         in_place: This is a restore that overwrites the volume instead of swapping it. That is done if the volume's
             directory is a mount point or a link, or if its current data is discarded.
         left_out: Paths inside a folder that the snapshot excludes, such as `/media`. A restore does not touch them.
@@ -101,14 +102,17 @@ class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
-    """Block container starts on the source volume. The same transaction pauses the containers listed in `paused`."""
+    """Keep containers from starting on the volume that is being copied, so that its files do not change.
+
+    The same transaction pauses the running containers that are listed in `paused`.
+    """
 
     at: int
     paused: tuple[ContainerID, ...]
 
 
 class ReportSourceReleased(SnapshotCommand, frozen=True, kw_only=True):
-    """The paused containers run again."""
+    """Report that the containers that were paused for a snapshot or a restore are running again."""
 
 
 class ReportSnapshotCreated(SnapshotCommand, frozen=True, kw_only=True):
@@ -123,7 +127,7 @@ class ReportSnapshotFailed(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
-    """Exchange the volume's files with the finished copy.
+    """Complete a restore or a clone by exchanging the volume's files with the copy that was prepared for it.
 
     Attributes:
         size_bytes: The size of the volume's present files.
@@ -137,7 +141,7 @@ class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class SwapSnapshotBack(SnapshotCommand, frozen=True, kw_only=True):
-    """Revert a restore by exchanging the files again. Does nothing the second time."""
+    """Undo a restore, so that the volume gets back the files that it had before. Repeating it does nothing."""
 
     at: int
     size_bytes: int
@@ -152,11 +156,17 @@ class ReportSwapFailed(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class AbandonSwap(SnapshotCommand, frozen=True, kw_only=True):
-    """Give up a failed restore, so that containers can start on its data again. Does nothing to other snapshots."""
+    """Give up a failed restore, so that containers can start on the volume or folder again.
+
+    Does nothing unless this snapshot belongs to a failed restore that still blocks such starts.
+    """
 
 
 class KeepSnapshot(SnapshotCommand, frozen=True, kw_only=True):
-    """Keep a snapshot until a user removes it. Does nothing unless it is ready, and would expire."""
+    """Remove a snapshot's expiry time, so that it stays until a user deletes it.
+
+    Does nothing if the snapshot is not ready, or has no expiry time.
+    """
 
 
 class RemoveSnapshot(SnapshotCommand, frozen=True, kw_only=True):
@@ -176,7 +186,10 @@ class SnapshotRequested(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSourceHeld(Event, frozen=True, kw_only=True):
-    """For the last step of the copy, these containers are paused, and no other starts on the source volume."""
+    """The volume or folder that is being copied is frozen for the last pass of the copy.
+
+    The containers in `paused` are paused, and no other container may start on it.
+    """
 
     NAME: ClassVar[str] = "snapshot.source_held"
     at: int
@@ -198,7 +211,10 @@ class SnapshotFailed(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapRequested(Event, frozen=True, kw_only=True):
-    """The copy is complete, and replaces the volume's files. No container starts on the volume meanwhile."""
+    """The files for a restore or a clone are ready, and are about to replace the volume's current files.
+
+    No container can start on the volume until that is done.
+    """
 
     NAME: ClassVar[str] = "snapshot.swap_requested"
     at: int
@@ -209,7 +225,7 @@ class SnapshotSwapRequested(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapped(Event, frozen=True, kw_only=True):
-    """The files were exchanged: the volume has the copy, and the snapshot has the volume's former files."""
+    """A restore or a clone has replaced the volume's files. The snapshot now has the volume's former files."""
 
     NAME: ClassVar[str] = "snapshot.swapped"
 
@@ -222,7 +238,10 @@ class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
-    """A failed restore no longer holds its data, because its source was removed or another restore has begun."""
+    """A failed restore was given up, so containers can start on its volume or folder again.
+
+    That happens when the snapshot that it restored from is removed, or when another restore begins.
+    """
 
     NAME: ClassVar[str] = "snapshot.swap_abandoned"
 
@@ -315,8 +334,8 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         reference: `VOLUME@NAME`.
         taken_at: The point in time whose data the snapshot contains, in ns.
-        paused: The containers that were paused for the copy, and must be unpaused when the source is released. The
-            restore of a folder releases them only after the swap.
+        paused: The containers that were paused for the copy, and must be unpaused after it. When a folder is restored,
+            they stay paused until it has been overwritten.
         error: Why the restore has failed, or "".
     """
 
@@ -338,7 +357,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def awaits_release(self) -> bool:
-        """Whether this is a restore that has ended, and has not unpaused its containers yet."""
+        """Whether this snapshot belongs to a restore that has ended, but whose containers are still paused."""
         return self.status is S.READY and bool(self.paused)
 
     @property
@@ -364,16 +383,20 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def held(self) -> Data | None:
-        """The volume or folder on which no container may start now. A clone holds the volume that it copies."""
+        """The volume or folder on which this snapshot blocks container starts now, or None.
+
+        While a volume is being cloned, this is the original volume.
+        """
         if self.status is S.HOLDING and not self.is_in_place:
             return parse_data(self.spec.source)
         return self.data if self.is_stuck or self.status in (S.HOLDING, S.SWAPPING) else None
 
     def takes_back(self, former: SnapshotState) -> bool:
-        """Return whether this is the restore with which the engine reverts a failed rollback.
+        """Return whether this snapshot belongs to a restore that undoes a failed rollback.
 
-        `former` is the snapshot in which that rollback saved the data that it replaced. A user can restore from
-        `former` too. The two cases differ in `keep_for_ns`, which is None for a user's restore.
+        Before a rollback restores old data, it saves the current data in a snapshot, here `former`. If the rollback
+        fails, the engine restores `former`. A user can restore `former` too, but then the result is false:
+        `keep_for_ns` is None for a user's restore.
         """
         return self.spec.source == former.reference and self.spec.keep_for_ns is not None
 

@@ -1,4 +1,7 @@
-"""The deciders of a swarm's log. An engine without a swarm does not load this module."""
+"""Lists the deciders for the replicated event log of a swarm.
+
+A decider holds the rules of one kind of object, such as services. An engine without a swarm does not load this module.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             containers.
         changes: What changes, by service, such as `1.2 to 1.3`.
         versions: The new versions of the services whose own settings or images change.
-        omissions: The updates that this run of `docker upgrade` skips.
+        omissions: The available updates that this run of `docker upgrade` skips, each with the reason.
         has_hooks: One of the `services` has a `pre_start` hook.
         may_roll_back: False with `--no-rollback`.
         follows_other_changes: Other clients have replaced containers since the previous upgrade or rollback.
@@ -85,7 +85,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def checked_members(self) -> tuple[Member, ...]:
-        """The containers from before the upgrade whose services are checked afterwards (see `replicas`).
+        """The project's old containers, limited to the services that the engine checks after the upgrade.
 
         This excludes orphans, services of inactive Compose profiles, and stopped services.
         """
@@ -93,7 +93,10 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def broken_services(self) -> set[str]:
-        """The checked services that did not work before the upgrade."""
+        """The services that were already failed, crashing or unhealthy before the upgrade.
+
+        Only services that the engine checks after the upgrade are included.
+        """
         broken = (Baseline.FAILED, Baseline.CRASHING, Baseline.UNHEALTHY)
         return {member.service for member in self.checked_members if member.baseline in broken}
 
@@ -101,7 +104,8 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def snapshots(self) -> list[str]:
         """The `VOLUME@NAME` references of the upgrade's snapshots.
 
-        The snapshots of `absent_data` are empty, and are only created when a rollback needs them.
+        This includes volumes and folders that did not exist before the upgrade (`absent_data`). Their snapshots are
+        empty, and are only created when a rollback needs them.
         """
         return [f"{name}@{self.snapshot_name}" for name in (*self.saved_data, *self.absent_data)]
 
@@ -113,7 +117,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         cause: A sentence without its full stop, such as "web has exited with code 1".
         services: The services that have failed, beginning with the first one.
         container_ids: The containers of these services, in the same order.
-        is_interruption: A client, the engine or the host has ended it, so the new version may well be good.
+        is_interruption: The upgrade was cut short by a client, the engine or the host. The new version may be fine.
         is_timeout: The first service was still starting when its time was up.
     """
 
@@ -206,7 +210,7 @@ class AbortRollback(UpgradeCommand, frozen=True, kw_only=True):
 
 
 class EndRollback(UpgradeCommand, frozen=True, kw_only=True):
-    """End a rollback: as failed if it was aborted, and otherwise as done."""
+    """Record the end of a rollback. It counts as failed if it was aborted earlier, and otherwise as successful."""
 
     container_ids: tuple[ContainerID, ...]
 
@@ -239,7 +243,10 @@ class ForgetProject(UpgradeCommand, frozen=True, kw_only=True):
 
 
 class UpgradeBegan(Event, frozen=True, kw_only=True):
-    """From now on, only requests with the upgrade's token change the project. The client stops the services."""
+    """An upgrade of a Compose project has begun. The client stops the affected services next.
+
+    The project is now locked: only requests that carry this upgrade's token can change it.
+    """
 
     NAME: ClassVar[str] = "upgrade.began"
     upgrade: Upgrade
@@ -260,9 +267,9 @@ class UpgradeApplied(Event, frozen=True, kw_only=True):
 
 
 class UpgradeKept(Event, frozen=True, kw_only=True):
-    """The upgrade has ended without a rollback, and the project keeps these containers.
+    """An upgrade has ended without a rollback. `container_ids` are the project's containers now.
 
-    Either no service works worse than before, or the upgrade has failed (`has_failed`) and is not rolled back.
+    Either every service works at least as well as before, or the upgrade has failed (`has_failed`) and stays anyway.
     """
 
     NAME: ClassVar[str] = "upgrade.kept"
@@ -276,7 +283,10 @@ class RollbackRequested(Event, frozen=True, kw_only=True):
 
 
 class DataRolledBack(Event, frozen=True, kw_only=True):
-    """A rollback restores the data. The same transaction swaps the snapshots into the volumes and folders."""
+    """A rollback is restoring the project's volumes and folders from the snapshots taken before the upgrade.
+
+    The same transaction requests the restore of each snapshot.
+    """
 
     NAME: ClassVar[str] = "upgrade.data_rolled_back"
     at: int
@@ -290,28 +300,35 @@ class RollbackAborted(Event, frozen=True, kw_only=True):
 
 
 class RolledBack(Event, frozen=True, kw_only=True):
-    """The project has these containers again, and they were checked."""
+    """A rollback has finished. The project has its earlier containers again, and the engine has checked them."""
 
     NAME: ClassVar[str] = "upgrade.rolled_back"
     container_ids: tuple[ContainerID, ...] = ()
 
 
 class RollbackFailed(Event, frozen=True, kw_only=True):
-    """An aborted rollback has ended. If it was rolling back an upgrade in progress, that upgrade is kept, as failed."""
+    """A rollback has failed, and the engine has finished bringing back the newer containers.
+
+    If the rollback was undoing an upgrade that was still in progress, that upgrade stays in place and is marked as
+    failed.
+    """
 
     NAME: ClassVar[str] = "upgrade.rollback_failed"
     container_ids: tuple[ContainerID, ...] = ()
 
 
 class OutcomeReported(Event, frozen=True, kw_only=True):
-    """A run of `docker upgrade` or a rollback has ended, and this is its message."""
+    """A run of `docker upgrade` or a rollback has ended. `outcome` has the message for the user."""
 
     NAME: ClassVar[str] = "upgrade.outcome_reported"
     outcome: Outcome
 
 
 class BreakageChanged(Event, frozen=True, kw_only=True):
-    """An upgrade or a rollback has left the project broken. With None, it is no longer broken."""
+    """An upgrade or a rollback has left the project broken, and `breakage` says how.
+
+    If `breakage` is None, that problem has ended.
+    """
 
     NAME: ClassVar[str] = "upgrade.breakage_changed"
     breakage: Breakage | None = None
@@ -331,7 +348,10 @@ class ImagesNoted(Event, frozen=True, kw_only=True):
 
 
 class UpgradeDropped(Event, frozen=True, kw_only=True):
-    """An upgrade can no longer be taken back, and releases its snapshots and its removed containers."""
+    """An upgrade can no longer be rolled back.
+
+    The engine no longer keeps the snapshots and the old containers for it.
+    """
 
     NAME: ClassVar[str] = "upgrade.dropped"
     number: int
@@ -339,7 +359,7 @@ class UpgradeDropped(Event, frozen=True, kw_only=True):
 
 
 class ProjectForgotten(Event, frozen=True, kw_only=True):
-    """The project has no containers any more, and all of its upgrades are dropped."""
+    """The engine has discarded the upgrade history of a project, because the project has no containers any more."""
 
     NAME: ClassVar[str] = "upgrade.project_forgotten"
 
@@ -378,7 +398,10 @@ UpgradeCommands = (
 
 
 class UpgradeStatus(enum.Enum):
-    """What is happening to a project. In every status but ABSENT and IDLE, other clients cannot change it."""
+    """The phase of a project's upgrade or rollback.
+
+    ABSENT and IDLE mean that neither is in progress. In all other phases, the project is locked against other clients.
+    """
 
     ABSENT = "absent"
     IDLE = "idle"
@@ -422,8 +445,10 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
             0.
         data_restored_at: When the rollback in progress has exchanged the data, in ns; 0 before that.
         error: Why the last rollback has failed, or "".
-        held_versions: The last `HELD_VERSIONS_MAX` versions that were rolled back.
-        suspected_versions: See `Rollback`.
+        held_versions: The versions that were rolled back, and that `docker upgrade` therefore skips. Only the last
+            `HELD_VERSIONS_MAX` are remembered.
+        suspected_versions: Versions that were rolled back, but may not be to blame for the failure. `docker upgrade`
+            skips them only if they fail again.
         outcome: How the last run or rollback has ended.
         dry_run_outcome: How the last `docker upgrade --dry-run` has ended.
     """
@@ -447,7 +472,7 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def scope(self) -> str:
-        """The key under which the projections list the project's containers."""
+        """The key `project/NAME`, under which the engine's read models list the project's containers."""
         return f"project/{self.project}"
 
     @property
@@ -586,7 +611,7 @@ def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ..
 
 
 def check_unlocked(state: UpgradeState) -> None:
-    """Raise Rejected(CONFLICT), with the way out, during an upgrade or a rollback."""
+    """Raise Rejected(CONFLICT) if the project is being upgraded or rolled back. The message says what to do."""
     if state.status in _OPEN:
         remedy = f"wait for its end, or abort it with `docker rollback {state.project}`"
         raise Rejected(Reason.CONFLICT, f"an upgrade of the project {state.project} is in progress: {remedy}")

@@ -49,8 +49,8 @@ class ReleaseVolume(VolumeCommand, frozen=True, kw_only=True):
 
     Attributes:
         service: The container's Compose service, as `project/service`, or "".
-        protects: True to record that this service protects the volume from removal; False to end the service's
-            protection.
+        protects: Whether the container had the label `ishmael.keep`. If so, its service now protects the volume from
+            removal. If not, any earlier protection by that service ends.
     """
 
     container_id: ContainerID
@@ -59,7 +59,10 @@ class ReleaseVolume(VolumeCommand, frozen=True, kw_only=True):
 
 
 class RemoveVolume(VolumeCommand, frozen=True, kw_only=True):
-    """Remove a volume that no container uses. See `VolumeRemoveRequested`."""
+    """Remove a volume that no container uses.
+
+    If `kept_id` is set, the volume's directory is kept for `docker undo` under that id instead of being deleted.
+    """
 
     at: int
     kept_id: KeptID = KeptID("")
@@ -67,13 +70,19 @@ class RemoveVolume(VolumeCommand, frozen=True, kw_only=True):
 
 
 class RestoreVolume(VolumeCommand, frozen=True, kw_only=True):
-    """Move the kept folder of a removed volume into the new volume that the same transaction has created."""
+    """Give a volume back the files that were kept for `docker undo` when it was removed.
+
+    The same transaction must first create the volume again.
+    """
 
     kept_id: KeptID
 
 
 class ReportVolumePrepared(VolumeCommand, frozen=True, kw_only=True):
-    """See `VolumePrepared`. `created_at` tells the volume from a later one with the same name."""
+    """Report that a new volume's directory has been created on the disk.
+
+    The report is ignored unless `created_at` matches, because the volume may have been removed and created again.
+    """
 
     created_at: int
 
@@ -91,7 +100,10 @@ class ReportVolumeRemoveFailed(VolumeCommand, frozen=True, kw_only=True):
 
 
 class VolumeCreated(Event, frozen=True, kw_only=True):
-    """A volume exists. Until `volume.prepared`, each use creates its directory if that is missing."""
+    """A volume was created. Its directory may not exist yet.
+
+    Until the event `volume.prepared` follows, each use of the volume creates the directory if it is missing.
+    """
 
     NAME: ClassVar[str] = "volume.created"
     at: int
@@ -188,11 +200,13 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         options: The driver's options as the user gave them.
         mount_options: The options translated for the driver `local`, if the volume has another driver.
-        secrets: `options` and `mount_options` in full, if they have placeholders (values/volume/secrets.py).
+        secrets: An encrypted copy of `options` and `mount_options`, if secret values there were replaced by
+            placeholders (values/volume/secrets.py).
         kept_id: The undo record (kept.py) to which the volume's directory is moved on removal, or from which it is
             restored.
-        protected_by: See `VolumeReleased`.
-        is_prepared: See `VolumePrepared`.
+        protected_by: The Compose services, as `project/service`, whose last removed container had the label
+            `ishmael.keep`. They protect the volume from removal.
+        is_prepared: The volume's directory has been created. If it is missing now, the data is lost.
     """
 
     name: VolumeName
@@ -212,7 +226,10 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_protected(self) -> bool:
-        """Whether its own label, or that of a service, forbids its removal."""
+        """Whether the label `ishmael.keep` forbids the volume's removal.
+
+        The label may be on the volume itself, or have been on a removed Compose container that used the volume.
+        """
         return is_protected(self.labels) or bool(self.protected_by)
 
     @property
@@ -221,7 +238,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         return self.options if self.mount_options is None else self.mount_options
 
     def opened(self, decrypt: Decrypt) -> VolumeState:
-        """Return the state with its secret options. It must not enter the log."""
+        """Return the state with its secret driver options decrypted. Never write the result to the event log."""
         if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
         secrets = msgspec.json.decode(plaintext, type=VolumeSecrets)

@@ -27,7 +27,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     """A build step that has a result, either because it ran or because it was found in the cache.
 
     Attributes:
-        key: The cache key. It identifies the operation, and the exact results and files that it was applied to.
+        key: The cache key. It is computed from the step's operation and from its inputs.
         operation: The digest of the operation, which is one ingredient of the key.
         inputs: The other ingredients of the key, one for each input. Each covers only the files that the step read.
         files: The paths that the step read of each input; "" for one that was used as a whole.
@@ -35,8 +35,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
             process.
         outputs: The file tree of each output of the step.
         duration_ns: 0 if the result was found in the cache.
-        run: Identifies the execution that made the result, on whichever engine. "" for a merge or a difference, whose
-            result follows from its inputs.
+        run: Identifies the execution that made the result, which may have happened on another engine. It is "" for a
+            step that only merges or diffs its inputs, because the inputs determine such a result.
         made_at: When that execution ended, as a Unix time in ns. 0 in records of 0.4.0 and earlier, which are not used.
         refresh_key: For a step that runs a process, its cache key computed without the `run` of its inputs; otherwise
             "". A *refresh* is a successful build with `--no-cache`. It makes all earlier results with the same refresh
@@ -45,7 +45,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         is_provisional: No successful build has used the result so far.
         is_imported: The files came from an imported cache.
         ignores_cache: The step ran because of `--no-cache`.
-        settings: See `settings` in engine/formats/llb/keys.py.
+        settings: A short checksum of each environment variable and setting of the step's process. It is used to tell
+            later which of them has changed.
     """
 
     key: str
@@ -72,17 +73,17 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def refresh_times(refreshed: Iterable[Step]) -> dict[str, int]:
-    """Map the `refresh_key` of each step that one build ran because of `--no-cache` to the time (ns) at which it ran.
+    """Return when a build with `--no-cache` ran each of these steps, in ns, by the step's `refresh_key`.
 
-    Cached results from before that time are stale. If two stages have the same step, the earlier time is used, so that
-    the build does not make one of its own results stale.
+    Cached results of a step from before that time are stale. If two stages have the same step, the earlier time is
+    used, so that the build does not make one of its own results stale.
     """
     latest_first = sorted(refreshed, key=lambda step: step.made_at, reverse=True)
     return {step.refresh_key: step.made_at for step in latest_first if step.refresh_key}
 
 
 class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """The files of a client's folder that changed since they were last sent.
+    """The files in a build context that have changed since the client last sent that folder.
 
     Attributes:
         folder: Identifies the folder.
@@ -124,7 +125,10 @@ class BeginBuild(BuildCommand, frozen=True, kw_only=True):
 
 
 class BeginStep(BuildCommand, frozen=True, kw_only=True):
-    """Start a step. `part` is the id of the snapshot that it writes, and of its process."""
+    """Start a build step.
+
+    `part` is the id of the file system snapshot that the step writes. The step's process has the same id.
+    """
 
     part: str
     step_key: str
@@ -138,21 +142,27 @@ class ReportStepDone(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportStepsFound(BuildCommand, frozen=True, kw_only=True):
-    """Report the cache hits, and the changed files of the client, since the last such command."""
+    """Report the build steps that were found in the cache, and the files that changed in the build context.
+
+    Each report has only what is new since the previous one.
+    """
 
     steps: tuple[Step, ...]
     changed: tuple[ChangedFiles, ...] = ()
 
 
 class ReportStepFailed(BuildCommand, frozen=True, kw_only=True):
-    """Report a failed step, by the id of its snapshot."""
+    """Report that a build step has failed. `part` is the id of the file system snapshot that it was writing."""
 
     part: str
     error: str
 
 
 class ReportStepEgress(BuildCommand, frozen=True, kw_only=True):
-    """Report what the builder's egress list has refused or recorded for a process or a download."""
+    """Report the outgoing connections of a build step that the builder's allow-list has refused or recorded.
+
+    The step is a process, as for `RUN`, or a download.
+    """
 
     part: str
     attempts: tuple[Attempt, ...]
@@ -193,7 +203,10 @@ class BuildFilesChanged(Event, frozen=True, kw_only=True):
 
 
 class BuildStepStarted(Event, frozen=True, kw_only=True):
-    """The intent to execute a step that has effects."""
+    """The builder is about to execute a step that has side effects, such as running a process.
+
+    `part` is the id of the file system snapshot that the step writes.
+    """
 
     NAME: ClassVar[str] = "build.step_started"
     at: int
@@ -213,7 +226,7 @@ class BuildStepDone(Event, frozen=True, kw_only=True):
 
 
 class BuildStepFailed(Event, frozen=True, kw_only=True):
-    """A step has failed or was cancelled. `part` is the id of its snapshot."""
+    """A build step has failed or was cancelled. `part` is the id of the file system snapshot that it was writing."""
 
     NAME: ClassVar[str] = "build.step_failed"
     at: int
@@ -222,9 +235,10 @@ class BuildStepFailed(Event, frozen=True, kw_only=True):
 
 
 class BuildEgressCounted(Event, frozen=True, kw_only=True):
-    """The builder's egress list has refused or recorded traffic of a step.
+    """The builder's allow-list for outgoing traffic has refused or recorded connections of a build step.
 
-    `part` is the id of its snapshot, or the digest of a source that the engine fetched.
+    `part` identifies the step. It is the id of the step's file system snapshot, or for a download the digest of the
+    source.
     """
 
     NAME: ClassVar[str] = "build.egress_counted"
@@ -276,7 +290,7 @@ class BuildStatus(enum.Enum):
 
 
 class BuildState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a build. `running` are the snapshots that its steps are writing now."""
+    """The state of a build. `running` has the ids of the file system snapshots that its steps are writing now."""
 
     build_id: str
     status: BuildStatus = BuildStatus.ABSENT

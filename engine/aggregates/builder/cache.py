@@ -16,11 +16,11 @@ CACHE = "steps"
 
 
 class DiscardResults(Command, frozen=True, kw_only=True):
-    """Discard the results of steps.
+    """Delete the results of build steps from the build cache.
 
     Attributes:
         why: A reason for users to read.
-        parts: The snapshots that the steps wrote (`Step.parts`).
+        parts: The ids of the file system snapshots that the steps wrote (`Step.parts`).
     """
 
     at: int
@@ -44,7 +44,7 @@ class ForgetBuilds(Command, frozen=True, kw_only=True):
 
 
 class BuildsForgotten(Event, frozen=True, kw_only=True):
-    """`docker buildx history rm`. The events of the builds themselves stay in the log."""
+    """Builds were removed from the history with `docker buildx history rm`. Their events stay in the log."""
 
     NAME: ClassVar[str] = "build_cache.builds_forgotten"
     at: int
@@ -64,7 +64,7 @@ class ResultsDiscarded(Event, frozen=True, kw_only=True):
 
 
 class BuildCacheState(msgspec.Struct, frozen=True, kw_only=True):
-    """How many results have been discarded."""
+    """The state of the build cache: a count of the step results that have been deleted from it."""
 
     key: str
     discarded: int = 0

@@ -33,7 +33,10 @@ AutomaticCommand = (
 
 
 def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[Event, ...]:
-    """Return the event of a decision, or nothing if the decision is outdated."""
+    """Return the events for an action that the engine takes by itself, such as restarting an unhealthy container.
+
+    Returns no events if the action no longer applies, for example because the container was restarted meanwhile.
+    """
     if command.run != state.run:
         return ()
     match command:
@@ -77,25 +80,37 @@ def _stop_timed_out(state: ContainerState, command: c.StopTimedOut) -> tuple[Eve
 
 
 def can_lose_network(state: ContainerState) -> bool:
-    """Return whether a container runs with `--network container:`, and no loss of that network is recorded yet."""
+    """Return whether a running container still shares the network of another one (`--network container:OTHER`).
+
+    The result is false once the engine has recorded that this network was lost because OTHER exited.
+    """
     return state.shared_network is not None and state.status in ALIVE and not state.network_lost_at
 
 
 def is_left_unhealthy(state: ContainerState) -> bool:
-    """Return whether a container is unhealthy or has lost its network, and is neither paused nor being stopped."""
+    """Return whether a running container is failing, so that the engine may restart it.
+
+    A container is failing if it is unhealthy, or if it has lost the network that it shared with another container. The
+    result is false while the container is paused, or is being stopped or checkpointed.
+    """
     is_ending = state.stop is not None or state.kill_signal != 0 or state.manually_stopped
     is_undisturbed = state.status is Status.RUNNING and not is_ending and state.checkpointing is None
     return is_undisturbed and (state.health.status is HealthStatus.UNHEALTHY or state.network_lost_at > 0)
 
 
 def failing_since(state: ContainerState) -> int:
-    """Return the time (ns) at which a container lost its shared network, or else at which it became unhealthy.
+    """Return the time (ns) since which a container has been failing.
 
-    The result is meaningful only if `is_left_unhealthy(state)` is true.
+    If the container has lost the network that it shared with another container, this is the time of that loss.
+    Otherwise it is the time at which the container became unhealthy. The result is meaningful only if
+    `is_left_unhealthy(state)` is true.
     """
     return state.network_lost_at or state.health_since
 
 
 def earlier_unhealthy_restarts(state: ContainerState) -> int:
-    """Return how often in a row an unhealthy container has been restarted. A long healthy run ends the series."""
+    """Return how many times in a row the engine has restarted a container because it was unhealthy.
+
+    The count is 0 again if the current run lasted ten minutes (`STEADY_HEALTH_NS`) before it began to fail.
+    """
     return 0 if failing_since(state) - state.started_at >= STEADY_HEALTH_NS else state.unhealthy_restarts

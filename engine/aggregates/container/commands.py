@@ -69,17 +69,20 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Recreate a removed container under its old id.
+    """Create a removed container again with its old id, as `docker undo` does.
 
-    `created` is the creation event to append. Its field `earlier`, the summary of the container's past runs, must be
-    set.
+    `created` is the creation event to append. The caller must set `created.earlier` to a summary of the container's
+    past runs.
     """
 
     created: ContainerCreated
 
 
 class ReportVolumesFilled(ContainerCommand, frozen=True, kw_only=True):
-    """The image's files were copied into the container's new volumes, unless there is an `error`."""
+    """Report that the image's files were copied into the container's new volumes.
+
+    If the copy has failed, `error` says why.
+    """
 
     at: int
     error: str = ""
@@ -89,7 +92,8 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
     """Start a container.
 
     Attributes:
-        networks: All the container's networks, if some of them were known only by name until now.
+        networks: The container's complete list of networks, with their ids. It is set only if the ids of some networks
+            were unknown until now.
     """
 
     at: int
@@ -112,7 +116,10 @@ class ScheduleStartAtBoot(ContainerCommand, frozen=True, kw_only=True):
 
 
 class DeferStart(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerStartDeferred`."""
+    """Delay a start by the restart policy, because containers that this one depends on are not ready.
+
+    At `deadline` (ns) the container starts anyway, unless the start would fail without a dependency.
+    """
 
     run: int
     dependencies: tuple[Dependency, ...]
@@ -120,7 +127,10 @@ class DeferStart(ContainerCommand, frozen=True, kw_only=True):
 
 
 class StopTimedOut(ContainerCommand, frozen=True, kw_only=True):
-    """Stop a run that has reached its time limit. The other fields are those of `StopContainer`."""
+    """Stop a container that has run for longer than its `--security-opt timeout` allows.
+
+    The container gets `signal` first, and SIGKILL at `deadline` (ns).
+    """
 
     run: int
     at: int
@@ -129,7 +139,11 @@ class StopTimedOut(ContainerCommand, frozen=True, kw_only=True):
 
 
 class KillOversized(ContainerCommand, frozen=True, kw_only=True):
-    """Kill a container whose files, with `used_bytes`, exceed `--storage-opt size`, or that exceeds `cgroups_max`."""
+    """Kill a container that uses too much disk space, or has created too many cgroups.
+
+    `used_bytes` is the size of its files, if they exceed `--storage-opt size`. `cgroups_max` is the permitted number of
+    cgroups, if the container has more.
+    """
 
     run: int
     at: int
@@ -138,7 +152,7 @@ class KillOversized(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
-    """Restart a container if it is still unhealthy. The fields are those of `StopContainer`."""
+    """Restart a container if it is still unhealthy. It gets `signal` first, and SIGKILL at `deadline` (ns)."""
 
     run: int
     at: int
@@ -147,14 +161,18 @@ class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportNetworkLost(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerNetworkLost`."""
+    """Report that a container with `--network container:OTHER` has lost its network, because OTHER has exited."""
 
     run: int
     at: int
 
 
 class DeferUnhealthyRestart(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerUnhealthyRestartDeferred`."""
+    """Postpone the restart of an unhealthy container.
+
+    The restart waits while the containers in `dependencies` are failing too. If there are none, it is due at `due_at`
+    (ns).
+    """
 
     run: int
     dependencies: tuple[Dependency, ...]
@@ -193,9 +211,11 @@ class StopContainer(ContainerCommand, frozen=True, kw_only=True):
 
     Attributes:
         deadline: When SIGKILL follows, in ns; 0 for never.
-        shutdown: The engine is shutting down, so the next one starts the container again under `unless-stopped`.
-        after: See `ContainerStopRequested`.
-        resumes: See `ContainerStopRequested`.
+        shutdown: The stop is part of the engine's shutdown. With the policy `unless-stopped`, the container then starts
+            again when the engine does.
+        after: The names of the containers that depend on this one, and that the engine's shutdown stopped first.
+        resumes: The container is stopped only so that its supervisor process can be replaced. It is started again
+            afterwards, regardless of its restart policy.
     """
 
     at: int
@@ -215,7 +235,11 @@ class ReportStopOverdue(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RestartContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Stop a container if it runs, and start it. The fields are those of `StopContainer` and `StartContainer`."""
+    """Stop a container if it is running, and then start it.
+
+    The container gets `signal` first, and SIGKILL at `deadline` (ns). `networks` is its complete list of networks, and
+    is set only if the ids of some networks were unknown until now.
+    """
 
     at: int
     signal: int
@@ -252,7 +276,7 @@ class ReportFreezeFailed(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportOutOfMemory(ContainerCommand, frozen=True, kw_only=True):
-    """The kernel has killed `count` processes in this run so far."""
+    """Report that the kernel's OOM killer has killed `count` processes of the container since it started."""
 
     run: int
     at: int
@@ -260,7 +284,10 @@ class ReportOutOfMemory(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerKillOverdue`."""
+    """Report that processes of the container are still alive ten seconds after SIGKILL.
+
+    `blocked` names these processes, and says where they wait in the kernel.
+    """
 
     run: int
     at: int
@@ -268,9 +295,10 @@ class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportEgress(ContainerCommand, frozen=True, kw_only=True):
-    """Report the outgoing traffic that the container's egress list has refused or recorded, as totals for this run.
+    """Report the outgoing traffic that the container's allow-list has refused or recorded.
 
-    To keep the log small, a slight increase of the totals produces an event only if the report is `final`.
+    The numbers are totals since the container started. To keep the log small, a slight increase of the totals produces
+    an event only if the report is `final`.
     """
 
     run: int
@@ -306,7 +334,7 @@ class ReportHealth(ContainerCommand, frozen=True, kw_only=True):
 
 
 class CommitContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Make an image of the read-write layer.
+    """Create an image from the container's files, as `docker commit` does.
 
     Attributes:
         reference: The name of the new image, or "".
@@ -334,14 +362,14 @@ class ReportCommitFailed(ContainerCommand, frozen=True, kw_only=True):
 
 
 class CheckpointContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Save the container's processes. With `exits`, they end when they are saved."""
+    """Save the state of the container's processes in a checkpoint. If `exits` is set, the processes then end."""
 
     checkpoint: Checkpoint
     exits: bool
 
 
 class ReportCheckpointed(ContainerCommand, frozen=True, kw_only=True):
-    """The processes were saved, unless there is an `error`."""
+    """Report that a checkpoint of the container was written. If it has failed, `error` says why."""
 
     checkpoint: Checkpoint
     error: str = ""
@@ -375,13 +403,13 @@ class RenameContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class UnlinkContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Remove a legacy link from this container to another."""
+    """Remove a link (`--link`) from this container to another one."""
 
     alias: str
 
 
 class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Change limits, the restart policy or the egress list.
+    """Change a container's resource limits, its restart policy, or its allow-list for outgoing traffic.
 
     Attributes:
         resources: The limits to change (`resource_rules.UPDATABLE`), already checked.
@@ -395,7 +423,10 @@ class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportUpdated(ContainerCommand, frozen=True, kw_only=True):
-    """The kernel has applied the update with this number (`ContainerState.updates`)."""
+    """Report that the kernel has applied new resource limits to the container.
+
+    The report names the update by its sequence number, which `ContainerState.updates` counts.
+    """
 
     update: int
 
@@ -416,7 +447,10 @@ class ReportConnected(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportGatewayNeeded(ContainerCommand, frozen=True, kw_only=True):
-    """A network plugin has given a starting container no default route, so it joins the gateway network too."""
+    """Report that a starting container must also join the gateway network, to reach the outside.
+
+    That is necessary if its network plugin has given it no default route.
+    """
 
     attachment: NetworkAttachment
 
@@ -444,7 +478,10 @@ class ReportDisconnected(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerPortsMoved`."""
+    """Report that the container's published ports now lead to another one of its network endpoints.
+
+    That happens when its default route moves to another network. `port_endpoint` is "" if no port is published.
+    """
 
     run: int
     port_endpoint: str = ""
@@ -452,7 +489,10 @@ class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerPortsHeld`."""
+    """Report that the engine keeps a container's host ports open while the container stops or restarts.
+
+    Until `until` (ns), new TCP connections wait for the next container on the port instead of being refused.
+    """
 
     run: int
     at: int
@@ -463,7 +503,10 @@ class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportDnsUpdated(ContainerCommand, frozen=True, kw_only=True):
-    """See `ContainerDnsUpdated`."""
+    """Report the name servers that a running container has after the host's DNS settings have changed.
+
+    `ContainerDnsUpdated` explains the fields.
+    """
 
     run: int
     nameservers: tuple[str, ...]

@@ -20,7 +20,9 @@ HostOf = Callable[[str], HostConfig]
 
 
 def check_egress(host: HostConfig, host_of: HostOf, *, obstacle: str, remapped: bool) -> None:
-    """Check that the egress list of a container, or of one whose namespaces it shares, can be enforced.
+    """Check that the engine can enforce a container's allow-list for outgoing traffic (its egress list).
+
+    The check also applies if the container shares a namespace with another container that has such a list.
 
     Args:
         host: The container's configuration, in which other containers are named by their ids.
@@ -53,13 +55,19 @@ def check_egress(host: HostConfig, host_of: HostOf, *, obstacle: str, remapped: 
 
 
 def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
-    """Raise Rejected(INVALID) if a container has an egress list, and a network would bypass the firewall."""
+    """Check that a container with an allow-list for outgoing traffic may join the network `name`.
+
+    Raises Rejected(INVALID) if the network's driver would let traffic bypass the firewall that enforces the list.
+    """
     if driver not in (BRIDGE.name, NULL.name) and egress_policy(host) is not None:
         raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
 
 
 def check_new_list(state: ContainerState, entries: str) -> None:
-    """Raise Rejected(INVALID) unless a container's egress list can be replaced by these entries."""
+    """Check that a container's allow-list for outgoing traffic can be replaced by `entries`.
+
+    Raises Rejected(INVALID) if it cannot.
+    """
     policy = egress_policy(with_egress(state.host, entries))
     if egress_policy(state.host) is None:
         remedy = f"create it again with the same volumes and --security-opt egress={entries}"
@@ -69,12 +77,19 @@ def check_new_list(state: ContainerState, entries: str) -> None:
 
 
 def is_egress_restricted(host: HostConfig, host_of: HostOf) -> bool:
-    """Whether a container has an egress list, or shares the network namespace of a container that has one."""
+    """Return whether an allow-list limits a container's outgoing traffic.
+
+    The list may be the container's own, or belong to a container whose network namespace it shares.
+    """
     return egress_policy(host) is not None or bool(_restricted_owner(host, lambda other: other.network_mode, host_of))
 
 
 def check_privileged_exec(host: HostConfig, host_of: HostOf) -> None:
-    """Raise Rejected(INVALID) if an egress list applies, and the exec would be more privileged than its container."""
+    """Check that a privileged exec may run in a container.
+
+    Raises Rejected(INVALID) if an allow-list limits the container's outgoing traffic, and the exec would have more
+    privileges than the container itself.
+    """
     if is_egress_restricted(host, host_of) and not is_privileged_inside(host):
         raise _unenforceable("a privileged exec can leave its network namespace")
 

@@ -1,6 +1,9 @@
-"""The events of a container. Stored names never change; fields change only with SCHEMA and an upcaster.
+"""The events of a container.
 
-`...Requested` events are intents, written to the log before the first effect. The others are outcomes.
+The name under which an event is stored never changes. To change its fields, raise its `SCHEMA` and add an upcaster, a
+function that converts old records.
+
+An event named `...Requested` records an intent, and is written before the engine acts. The others record outcomes.
 """
 
 from __future__ import annotations
@@ -79,26 +82,32 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
 
 
 class ContainerExitRestored(Event, frozen=True, kw_only=True):
-    """A restored or imported container had run before, so it counts as exited."""
+    """A container that was restored by `docker undo` or imported from Docker gets the status `exited`.
+
+    This applies if it had run before its removal or import.
+    """
 
     NAME: ClassVar[str] = "container.exit_restored"
 
 
 class ContainerVolumesFilled(Event, frozen=True, kw_only=True):
-    """The volumes of a new container were filled."""
+    """The image's files were copied into the new volumes of a container that was just created."""
 
     NAME: ClassVar[str] = "container.volumes_filled"
 
 
 class ContainerFillFailed(Event, frozen=True, kw_only=True):
-    """The volumes could not be filled. The engine removes the container next."""
+    """The image's files could not be copied into a container's new volumes. The engine removes the container next."""
 
     NAME: ClassVar[str] = "container.fill_failed"
     error: str
 
 
 class ContainerStartRequested(Event, frozen=True, kw_only=True):
-    """A start was requested. `run` counts the starts from 1, and identifies every effect of this one."""
+    """A start of the container was requested.
+
+    `run` numbers the container's starts from 1. Later commands and events use it to say which start they belong to.
+    """
 
     NAME: ClassVar[str] = "container.start_requested"
     run: int
@@ -134,9 +143,12 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     Attributes:
         port_endpoint: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with
             the default route.
-        slow_phases: The time (ns) that `volume` (volumes and binds) and `network` took, each only if it was slow.
-        shared_network: The namespace of another container that it has joined, unless that is the host's.
-        name_servers: What it has got from the host. None if it does not follow the host, and in older logs.
+        slow_phases: The duration (ns) of each phase of the start that was slow. The phases are `volume`, which prepares
+            volumes and bind mounts, and `network`.
+        shared_network: The network namespace that the container shares with another container, unless that is the
+            host's namespace.
+        name_servers: The DNS servers that the container got from the host's configuration. None if it has its own
+            servers, shares another container's network, or can reach no server. Also None in older logs.
     """
 
     NAME: ClassVar[str] = "container.started"
@@ -248,7 +260,10 @@ class ContainerFreezeFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerOutOfMemory(Event, frozen=True, kw_only=True):
-    """The kernel has killed a process because of the memory limit; `count` in this run so far."""
+    """The kernel has killed a process because of the memory limit.
+
+    `count` is the number of such kills since the container started.
+    """
 
     NAME: ClassVar[str] = "container.out_of_memory"
     run: int
@@ -266,9 +281,10 @@ class ContainerKillOverdue(Event, frozen=True, kw_only=True):
 
 
 class ContainerEgressCounted(Event, frozen=True, kw_only=True):
-    """The container's egress list has refused or recorded outgoing traffic.
+    """The container's allow-list for outgoing traffic has refused or recorded connections.
 
-    `attempts` has the totals for this run, but only those that have grown since the previous such event.
+    `attempts` has totals since the container started. It omits totals that have not grown since the previous such
+    event.
     """
 
     NAME: ClassVar[str] = "container.egress_counted"
@@ -299,7 +315,10 @@ class ContainerExited(Event, frozen=True, kw_only=True):
 
 
 class ContainerStopped(Event, frozen=True, kw_only=True):
-    """The exit was requested by a stop (Docker's `stop`); follows ContainerExited in the same transaction."""
+    """The container has exited because a stop was requested. `/events` shows this as `stop`.
+
+    The event follows `ContainerExited` in the same transaction.
+    """
 
     NAME: ClassVar[str] = "container.stopped"
     at: int
@@ -380,7 +399,10 @@ class ContainerCommitFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerCheckpointRequested(Event, frozen=True, kw_only=True):
-    """A checkpoint was requested. With `exits`, the processes end, and the restart policy does not apply."""
+    """A checkpoint of the container was requested.
+
+    If `exits` is set, its processes end after they are saved, and the restart policy does not start it again.
+    """
 
     NAME: ClassVar[str] = "container.checkpoint_requested"
     run: int
@@ -425,14 +447,17 @@ class ContainerRenamed(Event, frozen=True, kw_only=True):
 
 
 class ContainerUnlinked(Event, frozen=True, kw_only=True):
-    """A legacy link to another container was removed."""
+    """A link (`--link`) to another container was removed."""
 
     NAME: ClassVar[str] = "container.unlinked"
     alias: str
 
 
 class ContainerUpdated(Event, frozen=True, kw_only=True):
-    """The limits, the restart policy or the egress list have changed. If the container runs, they are in effect."""
+    """A container's resource limits, restart policy or allow-list for outgoing traffic have changed.
+
+    If the container is running, the new settings are already in effect.
+    """
 
     NAME: ClassVar[str] = "container.updated"
     resources: Resources | None = None
@@ -458,7 +483,7 @@ class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdateFailed(Event, frozen=True, kw_only=True):
-    """The kernel refused; all limits are unchanged."""
+    """The kernel has refused the container's new resource limits. The old limits stay in effect."""
 
     NAME: ClassVar[str] = "container.update_failed"
     error: str
@@ -471,7 +496,10 @@ class ContainerConnectRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerConnected(Event, frozen=True, kw_only=True):
-    """A network was added. `endpoint` is None if the container does not run; its next start joins the network."""
+    """The container was connected to a network.
+
+    If it is not running, `endpoint` is None, and it joins the network at its next start.
+    """
 
     NAME: ClassVar[str] = "container.connected"
     attachment: NetworkAttachment
@@ -498,10 +526,12 @@ class ContainerDisconnected(Event, frozen=True, kw_only=True):
 
 
 class ContainerPortsMoved(Event, frozen=True, kw_only=True):
-    """The published ports have followed the default route.
+    """The container's published ports now lead to another one of its network endpoints.
+
+    That happens when its default route moves to another network.
 
     Attributes:
-        port_endpoint: The endpoint that they lead to now; "" if none is published.
+        port_endpoint: The endpoint that the ports lead to now; "" if no port is published.
     """
 
     NAME: ClassVar[str] = "container.ports_moved"
@@ -510,7 +540,9 @@ class ContainerPortsMoved(Event, frozen=True, kw_only=True):
 
 
 class ContainerPortsHeld(Event, frozen=True, kw_only=True):
-    """The engine holds these host ports: new TCP connections wait for the next listener instead of being refused.
+    """The engine keeps a container's host ports open while the container stops or restarts.
+
+    New TCP connections wait for the next container on the port instead of being refused.
 
     Attributes:
         until: When the hold expires, in ns.
@@ -530,7 +562,7 @@ class ContainerDnsUpdated(Event, frozen=True, kw_only=True):
 
     Attributes:
         nameservers: The name servers that the container has now. Up to version 0.6, all of the host's.
-        is_fallback: It can use none of the host's servers, and keeps its earlier ones.
+        is_fallback: The container can use none of the host's name servers, so it keeps its earlier ones.
         has_own_file: The container's /etc/resolv.conf is unchanged, because it may have been edited, or is a mount.
     """
 

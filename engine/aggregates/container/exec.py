@@ -30,7 +30,7 @@ class ExecCommand(Command, frozen=True, kw_only=True):
 
 
 class ExecSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The client's request, without command line and environment, which are encrypted."""
+    """The settings of a `docker exec`. The command line and the environment are stored apart, encrypted."""
 
     user: str = ""
     working_dir: str = ""
@@ -50,7 +50,7 @@ class CreateExec(ExecCommand, frozen=True, kw_only=True):
     Attributes:
         secret: The encrypted JSON object `{"Cmd": [...], "Env": [...]}`.
         entrypoint: The program's name, for display.
-        run: The run of the container in which it can be started.
+        run: The number of the container's current start. The exec cannot be started after a restart.
     """
 
     BEGINS: ClassVar[bool] = True
@@ -80,7 +80,11 @@ class KillExec(ExecCommand, frozen=True, kw_only=True):
 
 
 class ReportExecExited(ExecCommand, frozen=True, kw_only=True):
-    """The process has ended, could not be started (126, 127), or its container ended unobserved (137)."""
+    """Report that an exec has ended.
+
+    The exit code is 126 or 127 if its command could not be started. It is 137 if the container has ended and nobody
+    observed the exit of the exec.
+    """
 
     at: int
     exit_code: int
@@ -119,7 +123,10 @@ class ExecStarted(Event, frozen=True, kw_only=True):
 
 
 class ExecKillRequested(Event, frozen=True, kw_only=True):
-    """The exec and its descendants are to be killed: on a request, or because its client has disconnected."""
+    """The engine is about to kill an exec and its child processes.
+
+    Either a client has asked for that, or the exec's client has disconnected.
+    """
 
     NAME: ClassVar[str] = "exec.kill_requested"
     RETENTION: ClassVar[Retention] = Retention.LOW
@@ -183,7 +190,7 @@ class ExecState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def settled(self) -> bool:
-        """Whether the start has an outcome."""
+        """Whether the exec is past its start: it is running, has exited, or was removed."""
         return self.status in (ExecStatus.RUNNING, ExecStatus.EXITED, ExecStatus.REMOVED)
 
     def is_of_run(self, run: int) -> bool:

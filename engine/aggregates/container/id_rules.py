@@ -1,6 +1,7 @@
-"""Which containers can have a range of ids of their own, and id-mapped binds (docs/reference/ids.md). Pure.
+"""Checks whether a container can have `userns=auto` or id-mapped bind mounts (docs/reference/ids.md).
 
-What cannot be enforced is refused. These rules are checked at the creation and again at each start, because the host or
+With `userns=auto`, a container gets a range of user and group ids that no other container has. The engine refuses these
+options if it cannot enforce them. It checks at the container's creation and again at each start, because the host or
 the engine's configuration may have changed.
 """
 
@@ -17,10 +18,12 @@ from engine.lib.errors import Reason, Rejected
 
 
 def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, external_runtime: str) -> None:
-    """Check `userns=auto` and `idmap`. `external_runtime` is "" for the native one.
+    """Check that a container can have its own range of user ids (`userns=auto`) or id-mapped bind mounts.
+
+    Does nothing if it asks for neither. `external_runtime` is the name of its OCI runtime, or "" for the built-in one.
 
     Raises:
-        Rejected: INVALID if one of them cannot be enforced.
+        Rejected: INVALID if the host, the runtime or another option of the container rules them out.
     """
     option = OWN_RANGE if has_own_range(host) else "idmap" if any(point.idmap for point in mounts) else ""
     if not option:
@@ -36,10 +39,11 @@ def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, 
 
 
 def default_range_warnings(requested: HostConfig, host: HostConfig, mounts: Sequence[MountPoint]) -> Iterator[str]:
-    """Yield a warning for each writable bind without `idmap`, if the container has its own id range only by default.
+    """Yield a warning for each bind mount that the container may unexpectedly be unable to write to.
 
-    That is the case if `default-userns-mode` gave it the range, and the user did not ask for one. The user probably
-    expects Docker's behaviour, where the container's root can write to any bound folder.
+    This concerns writable bind mounts without `idmap`, in a container that got its own range of user ids from
+    `default-userns-mode`. The user did not ask for that range, and probably expects Docker's behaviour, where the
+    container's root can write to any bound folder.
     """
     if has_own_range(host) and not has_own_range(requested):
         for point in (point for point in mounts if point.type == "bind" and point.rw and not point.idmap):

@@ -38,7 +38,7 @@ class Status(enum.Enum):
 
 
 class Owner(enum.Enum):
-    """The part of the engine that causes the transition."""
+    """The part of the engine that causes a change of a container's status."""
 
     USER = "user"
     LIFECYCLE = "lifecycle reactor"

@@ -40,7 +40,7 @@ def _accept(options: Options) -> None:
 
 
 class LogDriver(msgspec.Struct, frozen=True, kw_only=True):
-    """A log driver, as all parts of the engine know it.
+    """The description of a log driver: which options it takes, and how their values are checked.
 
     Attributes:
         options: The names of its options, in addition to COMMON and BUILT_IN.
@@ -84,16 +84,21 @@ def check_log_options(log: LogConfig, drivers: Mapping[str, LogDriver] | None = 
 
 
 def reads_from_cache(log: LogConfig) -> bool:
-    """Whether the engine keeps a copy of the output for `docker logs`: for drivers that cannot be read."""
+    """Return whether `docker logs` reads from a local copy of the container's output.
+
+    The engine keeps such a copy for log drivers such as `syslog`, unless the option `cache-disabled` is set. The
+    drivers `json-file`, `local` and `none` have no copy.
+    """
     if log.type in ("none", "json-file", "local"):
         return False
     return not strconv.boolean((log.config or {}).get("cache-disabled") or "false")
 
 
 def with_daemon_defaults(log: LogConfig, default: LogConfig) -> LogConfig:
-    """Apply the daemon's driver if the container names none, and its options if the driver is the same.
+    """Return a container's log configuration, completed with the defaults from the daemon's configuration.
 
-    The daemon's cache options always apply.
+    A container that names no driver gets the default driver. The default options apply only if the container uses that
+    driver. The `cache-...` options are an exception: they apply to every driver.
     """
     driver = log.type or default.type
     options = log.config or {}

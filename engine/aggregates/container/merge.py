@@ -22,9 +22,9 @@ The engine acts on them, so only the creator of a container may set them.
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
-    """Return the effective configuration.
+    """Return a container's configuration: the user's settings, completed with the defaults of its image.
 
-    Both configurations must have `env` set. Raises Rejected(INVALID) if there is no command.
+    Both configurations must have `env` set. Raises Rejected(INVALID) if neither has a command.
     """
     check_image_ranges(image.exposed_ports or ())
     # Compose labels the images that it builds with a project and a service, which count only beside a role.
@@ -72,13 +72,16 @@ def inherit(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
 
 
 def merge_env(user: tuple[str, ...], image: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the user's variables, followed by those of the image that the user does not set."""
+    """Return the user's environment variables, followed by the image's variables that the user has not set."""
     user_names = {variable.partition("=")[0] for variable in user}
     return (*user, *(variable for variable in image if variable.partition("=")[0] not in user_names))
 
 
 def merge_health(user: HealthConfig | None, image: HealthConfig | None) -> HealthConfig | None:
-    """Merge field by field: fields that the user does not set come from the image; `NONE` disables the check."""
+    """Return a container's health check: the user's settings, with unset fields taken from the image's check.
+
+    The test `NONE` disables the check.
+    """
     if user is None or image is None:
         return user or image
     return HealthConfig(

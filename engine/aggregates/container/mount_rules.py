@@ -74,7 +74,7 @@ def mount_points(
 
 
 def requests_idmap(host: HostConfig) -> bool:
-    """Whether a bind is to be id-mapped, by its mode or by the security option."""
+    """Return whether a container asks for id-mapped bind mounts, with `-v SRC:DST:idmap` or `--security-opt`."""
     modes = (mode for bind in host.binds or () for mode in bind.split(":")[2:])
     return bool(security_options(host, "idmap")) or any("idmap" in _split(mode) for mode in modes)
 
@@ -85,7 +85,7 @@ def _id_mapped(point: MountPoint) -> MountPoint:
 
 
 def is_propagation_requested(point: MountPoint, host: HostConfig) -> bool:
-    """Whether the user has chosen the propagation of a bind, and not the engine."""
+    """Return whether the user has set the propagation mode of a bind mount explicitly, such as `rshared`."""
     mounts = (mount for mount in host.mounts or () if _destination(mount.target) == point.destination)
     requested = (*_split(point.mode), *(mount.bind_options.propagation for mount in mounts if mount.bind_options))
     return point.propagation in requested

@@ -1,8 +1,9 @@
-"""Which limits are legal, and which this host ignores with a warning, with moby's messages.
+"""Validates a container's resource limits, such as `--memory` and `--cpus`, with moby's messages.
 
-Pure: the caller passes in the names of what the host can limit (`ResourceFacts.limits`). An invalid limit is refused; a
-valid limit that the kernel does not support is dropped with a warning to the client. Source: moby daemon/daemon_unix.go
-verifyPlatformContainerResources, runconfig/hostconfig_unix.go validateResources, pkg/sysinfo parseUintList.
+An invalid limit is refused. A valid limit that the kernel does not support is dropped, and the client gets a warning.
+The module does no I/O: the caller says what the host supports (`ResourceFacts.limits`). Source: moby
+daemon/daemon_unix.go verifyPlatformContainerResources, runconfig/hostconfig_unix.go validateResources, pkg/sysinfo
+parseUintList.
 """
 
 from __future__ import annotations
@@ -77,7 +78,10 @@ class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Admission(Generic[R]):
-    """A running check of resource limits. It removes unsupported limits from `resources`, and collects warnings."""
+    """The working state while a container's resource limits are being checked.
+
+    It removes limits that the host does not support from `resources`, and collects a warning for each.
+    """
 
     def __init__(self, resources: R, facts: ResourceFacts, *, update: bool) -> None:
         self.resources = resources
@@ -122,7 +126,7 @@ def admitted(resources: R, facts: ResourceFacts, *, update: bool = False) -> tup
 
 
 def with_device_changes(merged: Resources, before: Resources, update: Resources) -> Resources:
-    """Return the limits to write to the cgroup for an update, including resets of per-device limits that it drops.
+    """Return the resource limits to write to the cgroup for a `docker update`.
 
     The result is `merged`, but with only those per-device lists (such as `--device-read-bps`) that `update` sets. The
     kernel keeps a device's limit until it is overwritten. So a device that is listed in `before` and no longer in
@@ -151,7 +155,10 @@ def check_memory_limits(limits: Resources) -> None:
 
 
 def update_conflict(current: Resources, update: Resources) -> str:
-    """Why these limits cannot be applied to the container's existing ones, or "". Source: moby UpdateContainer."""
+    """Return why the limits of a `docker update` conflict with the container's current limits, or "".
+
+    Source: moby UpdateContainer.
+    """
     for contradicts, message in (
         (
             update.nano_cpus > 0 and current.cpu_period > 0,

@@ -38,22 +38,28 @@ def wants_restart(policy: RestartPolicy, exit_code: int, restart_count: int, man
 
 
 def wait_ns(due_at: int, delay_ms: int, now_ns: int) -> int:
-    """Return the time left before a scheduled start. It is at most the delay, even if the clock was set back."""
+    """Return the time (ns) that is left until a scheduled restart at `due_at`.
+
+    The result never exceeds `delay_ms`, the whole restart delay, even if the host's clock was set back.
+    """
     return max(0, min(due_at - now_ns, delay_ms * 1_000_000))
 
 
 def next_delay_ms(previous_delay_ms: int, ran_for_ns: int) -> int:
-    """Return the delay before the next start, 100 to 60,000 ms."""
+    """Return how long a restart policy waits before it starts an exited container again, in ms.
+
+    The delay begins at 100 ms and doubles with each restart, up to a minute. A run of ten seconds resets it.
+    """
     if previous_delay_ms == 0 or ran_for_ns >= STEADY_RUN_NS:
         return DELAY_MS_MIN
     return min(previous_delay_ms * 2, DELAY_MS_MAX)
 
 
 def retry_delay_ms(previous_delay_ms: int) -> int:
-    """Return the delay after a failed start.
+    """Return how long a restart policy waits before it retries a start that has failed, in ms.
 
-    It doubles up to a minute, as after a crash. There is no limit on attempts, and each adds events to the log, so the
-    delay then grows by a second for each attempt, up to ten minutes.
+    The delay doubles up to a minute, as it does for a container that crashes. It then grows by a second for each
+    attempt, up to ten minutes. The reason is that attempts are unlimited, and each adds events to the log.
     """
     if previous_delay_ms < DELAY_MS_MAX:
         return next_delay_ms(previous_delay_ms, ran_for_ns=0)
@@ -61,7 +67,10 @@ def retry_delay_ms(previous_delay_ms: int) -> int:
 
 
 def unhealthy_delay_ns(earlier_restarts: int) -> int:
-    """Return how long a container stays unhealthy before its restart: not at all at first, then 10 s to 5 minutes."""
+    """Return how long the engine waits before it restarts an unhealthy container, in ns.
+
+    The first restart is immediate. The second one in a row waits 10 s, and the delay then doubles up to 5 minutes.
+    """
     if earlier_restarts == 0:
         return 0
     return min(UNHEALTHY_DELAY_NS_MIN << min(earlier_restarts - 1, 16), UNHEALTHY_DELAY_NS_MAX)

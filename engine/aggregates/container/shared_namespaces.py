@@ -17,7 +17,7 @@ from engine.lib.errors import Reason, Rejected, ResourceUnavailableError
 
 
 class Kind(Enum):
-    """The kind of namespace."""
+    """A kind of Linux namespace that one container can share with another."""
 
     NETWORK = "network"
     PID = "PID"
@@ -25,7 +25,10 @@ class Kind(Enum):
 
 
 def namespace_owners(host: HostConfig) -> dict[Kind, str]:
-    """Return the containers whose namespaces are shared, by id."""
+    """Return the id of the container whose network, PID or IPC namespace this container joins, for each kind.
+
+    For example, `--pid container:ID` gives `{Kind.PID: ID}`.
+    """
     modes = {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}
     return {kind: mode.partition(":")[2] for kind, mode in modes.items() if mode.startswith("container:")}
 

@@ -34,7 +34,7 @@ STOP_TIMEOUT_MAX_S = 1_000_000_000
 
 
 class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
-    """A stop that was requested and has not ended. The fields are those of `ContainerStopRequested`."""
+    """A stop of a container that is in progress. It holds the values from the event `ContainerStopRequested`."""
 
     signal: int
     deadline: int
@@ -44,7 +44,10 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
     at: int = 0
 
     def left_ns(self, now_ns: int) -> int:
-        """Return the time until the deadline: at most the stop's timeout, even if the host's clock was set back."""
+        """Return the time (ns) until the stopping container gets SIGKILL.
+
+        The result never exceeds the stop's timeout, even if the host's clock was set back.
+        """
         return max(0, min(self.deadline - now_ns, self.deadline - self.at))
 
 
@@ -65,12 +68,15 @@ def with_mount_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerStat
 
 
 def stop_deadline(now_ns: int, timeout_s: int) -> int:
-    """When SIGKILL follows a stop. 0 (never) for a negative timeout or one above STOP_TIMEOUT_MAX_S."""
+    """Return the time (ns) at which a container that is stopped now gets SIGKILL.
+
+    Returns 0, which means never, if the timeout is negative or above `STOP_TIMEOUT_MAX_S`.
+    """
     return now_ns + timeout_s * 1_000_000_000 if 0 <= timeout_s <= STOP_TIMEOUT_MAX_S else 0
 
 
 class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
-    """New limits that the kernel has not applied yet."""
+    """New resource limits from `docker update` that the kernel has not applied yet."""
 
     resources: Resources
     restart_policy: RestartPolicy | None
@@ -88,7 +94,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         networks: The requested attachments.
         endpoints: The networks that are joined now.
         run: Counts the starts, including failed ones.
-        settled_runs: Counts the starts that have an outcome.
+        settled_runs: Counts the starts that have succeeded or failed, so not one that is in progress.
         exits: Counts the ends of the process, so that a waiting client can tell which exit it waits for.
         restart_count: Counts the restarts by the policy since the last start by a user, without retries.
     """
@@ -218,7 +224,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return tuple(dict.fromkeys(VolumeName(point.name) for point in attached if point.anonymous))
 
     def in_data_root(self, data_root: str) -> ContainerState:
-        """Return this state with the current paths of its volumes."""
+        """Return this state with the host paths of its volumes recomputed under `data_root`.
+
+        The recorded paths may be outdated, because the engine's data directory can be moved or copied.
+        """
         return replace(self, mounts=tuple(point.in_data_root(data_root) for point in self.mounts))
 
     @property
@@ -228,9 +237,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def roles(self) -> tuple[str, ...]:
-        """The names by which a later container is recognised as the replacement of this one.
+        """The names that identify this container's place, so that a replacement can be matched with it.
 
-        They are its Compose `project/service/number` if it has one, such as `shop/web/1`, and its container name.
+        One is its container name. A Compose container also has `project/service/number`, such as `shop/web/1`. A later
+        container with one of these names counts as the replacement of this one.
         """
         return tuple(filter(None, (replica_of(self.config.labels), self.name)))
 
@@ -250,7 +260,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def stays_stopped(self) -> bool:
-        """Whether a user has asked for the end of this run, by a stop or by a checkpoint."""
+        """Whether a user has stopped the container, or has asked for a checkpoint that ends it."""
         pending = self.checkpointing
         return self.manually_stopped or (pending is not None and pending.exits and pending.run == self.run)
 
@@ -267,7 +277,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def filling(self) -> bool:
-        """Whether the image's files are still being copied into the volumes. Requests wait until that is done."""
+        """Whether the image's files are still being copied into the container's new volumes.
+
+        Requests for the container wait until the copy is done.
+        """
         return self.needs_copy_up and self.status is Status.CREATED and any(point.copy_up for point in self.mounts)
 
     @property
@@ -280,7 +293,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return self.stop is not None and self.stop.shutdown
 
     def dns_names(self, aliases: Iterable[str]) -> tuple[str, ...]:
-        """Return the container's names on a network, its own first."""
+        """Return the container's DNS names on a network: its name, the `aliases`, its short id and its hostname."""
         return tuple(filter(None, dict.fromkeys((self.name, *aliases, short(self.container_id), self.config.hostname))))
 
     def names_of(self, endpoint: Endpoint) -> tuple[str, ...]:
@@ -644,7 +657,7 @@ def _updated(state: ContainerState, event: e.ContainerUpdated) -> ContainerState
 
 
 def with_resources(host: HostConfig, update: Resources) -> HostConfig:
-    """Return the configuration with the limits that `update` sets. The others are unchanged."""
+    """Return the host configuration with the resource limits that `update` sets. Other limits are unchanged."""
     blank = Resources()
     names = Resources.__struct_fields__
     return replace(

@@ -1,4 +1,7 @@
-"""Says how a person stops a container for a while, which depends on who owns it. Pure."""
+"""Builds advice for error messages on how to stop a container temporarily.
+
+The right way depends on what manages the container. For example, a swarm's task needs `docker service scale`.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,10 @@ from engine.aggregates.values.swarm.cluster import NODE_LABEL, SERVICE_NAME_LABE
 
 
 def how_to_stop(state: ContainerState) -> str:
-    """Return advice without a full stop, such as `stop container db first`."""
+    """Return advice on how to stop this container, such as `stop container db first`.
+
+    The text is meant to be part of an error message, so it has no final period.
+    """
     labels = state.config.labels or {}
     if TASK_LABEL in labels and (service := labels.get(SERVICE_NAME_LABEL)):
         # After `docker stop`, the swarm replaces the task at once, or with some restart policies never.

@@ -1,7 +1,7 @@
-"""The content store: one stream that records which unused blobs and layers were discarded.
+"""Records which unused blobs and layers the garbage collection has deleted from the image store.
 
-This aggregate does not keep what is in use: `used` computes it from images, containers and leases. Content that is
-deleted together with an image is recorded by `image.removed`.
+All these events are in one stream. It does not record what is in use: `used` computes that from images, containers and
+running transfers. Content that is deleted together with an image is recorded by `image.removed`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class ContentDiscarded(Event, frozen=True, kw_only=True):
 
 
 class ContentState(msgspec.Struct, frozen=True, kw_only=True):
-    """How many collections have discarded something, and how many blobs and layers they have discarded in all."""
+    """Totals for the image store: the garbage collections that deleted something, and the blobs and layers deleted."""
 
     key: str
     collections: int = 0

@@ -38,7 +38,7 @@ FAILED_STEP = "failed-step"
 
 
 class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """One layer: the blob as received, and the tree unpacked from it. `size` is that of the tree, in bytes."""
+    """One layer of an image. `blob` is its archive as received, and `size` is its unpacked size in bytes."""
 
     diff_id: DiffID
     chain_id: ChainID
@@ -107,26 +107,36 @@ class TagImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class UntagImage(ImageCommand, frozen=True, kw_only=True):
-    """Note that a name, in its canonical form, no longer leads to the image. For `implied`, see `ImageUntagged`."""
+    """Record in the image's history that it has lost a tag or a repository digest.
+
+    `reference` is that name in canonical form. `implied` is set if the loss is a side effect, for example because the
+    tag has moved to another image.
+    """
 
     reference: str
     implied: bool = False
 
 
 class NoteReplaced(ImageCommand, frozen=True, kw_only=True):
-    """Note that a build takes the image's last name. Appends no event unless a build has added the image."""
+    """Record that a new build has taken over this image's tags, and has left it without a name.
+
+    Appends no event unless this image was itself made by a build.
+    """
 
     at: int
 
 
 class DropLegacyName(ImageCommand, frozen=True, kw_only=True):
-    """See `LegacyNameDropped`."""
+    """Remove a tag or digest that version 0.5 or earlier recorded among the image's own events.
+
+    Each name now has a separate event stream, which takes over. Does nothing if the image has no such old record.
+    """
 
     reference: str
 
 
 class RecordSource(ImageCommand, frozen=True, kw_only=True):
-    """Record a digest that a repository has for the image: `docker.io/library/alpine@sha256:...`."""
+    """Record a digest under which a registry has the image, such as `docker.io/library/alpine@sha256:...`."""
 
     reference: str
 
@@ -153,7 +163,10 @@ class RecordSignature(ImageCommand, frozen=True, kw_only=True):
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
-    """A layer that was made on this host has been compressed for a push. See `LayerCompressed`."""
+    """Record that a locally made layer was compressed for a push.
+
+    `layer` is the digest of the uncompressed blob, and `blob` describes the compressed one.
+    """
 
     layer: Digest
     blob: Descriptor
@@ -173,7 +186,11 @@ class NoteImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class RemoveImage(ImageCommand, frozen=True, kw_only=True):
-    """See `ImageRemoveRequested`. The same transaction must remove the names that lead only to this image."""
+    """Request the deletion of an image.
+
+    The same transaction must remove the tags and digests that refer only to this image. `ImageRemoveRequested` explains
+    the fields.
+    """
 
     at: int
     unused_ns: int = 0
@@ -181,14 +198,17 @@ class RemoveImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class ReportImageRemoved(ImageCommand, frozen=True, kw_only=True):
-    """The image is deleted, with these layers and blobs, which nothing else used."""
+    """Report that an image was deleted. `layers` and `blobs` were deleted too, because nothing else used them."""
 
     layers: tuple[ChainID, ...]
     blobs: tuple[Digest, ...] = ()
 
 
 class ImageAdded(Event, frozen=True, kw_only=True):
-    """The image is complete. Only versions up to 0.5 have recorded its first `manifest` here."""
+    """An image was added, and all its content is stored.
+
+    Only versions up to 0.5 have set `manifest`, to the manifest with which the image arrived.
+    """
 
     NAME: ClassVar[str] = "image.added"
     at: int
@@ -203,7 +223,7 @@ class ImageAdded(Event, frozen=True, kw_only=True):
 
 
 class ImageBuilt(Event, frozen=True, kw_only=True):
-    """The image is the result of a build, which has the reference `build` in `docker buildx history`."""
+    """A build has produced this image. `build` is the build's reference in `docker buildx history`."""
 
     NAME: ClassVar[str] = "image.built"
     at: int
@@ -240,14 +260,20 @@ class ImageUntagged(Event, frozen=True, kw_only=True):
 
 
 class ImageReplaced(Event, frozen=True, kw_only=True):
-    """A build has made the image, and a later one has taken its last name. It now belongs to the build cache."""
+    """A newer build has taken over the tags of this built image, and has left it without a name.
+
+    The image now counts as part of the build cache.
+    """
 
     NAME: ClassVar[str] = "image.replaced"
     at: int
 
 
 class LegacyNameDropped(Event, frozen=True, kw_only=True):
-    """A name that version 0.5 or earlier stored in the image's stream is now managed in the name's own stream."""
+    """A tag or digest that version 0.5 or earlier recorded among the image's own events is dropped there.
+
+    From now on, only the separate event stream of that name says what it refers to.
+    """
 
     NAME: ClassVar[str] = "image.legacy_name_dropped"
     reference: str
@@ -376,13 +402,15 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         layers: The layers, lowest first. Each names the blob in which it arrived when the image was first added.
         tagged_at: The time of the newest tag, in ns.
-        replaced_at: When a build took its last name, in ns; 0 if it was named or built again since.
-        compressed: The blobs for registries, by the digest of the uncompressed layer that is stored here.
+        replaced_at: When a newer build took over the image's tags and left it without a name, in ns. It is reset to 0
+            when the image is tagged or built again.
+        compressed: The compressed blobs that were made for pushes, by the digest of the uncompressed layer.
         sources: All repository digests that the image ever had.
         builds: The references and times of its builds, oldest first.
         bases: For each reference and platform, the last time that a build fetched this image as its base image.
         signatures: The latest verified signature for each repository and signer.
-        origin: See `AddImage`. It may be "" for an image from an earlier version.
+        origin: The operation that added the image, such as `pull`, `load` or `build`. It may be "" for an image from an
+            earlier version.
         released_blobs: During the image's removal, the blobs of the manifests and indexes that are deleted with it.
     """
 
@@ -429,7 +457,10 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def with_blobs(layers: Sequence[ImageLayer], blobs: Sequence[Descriptor]) -> tuple[ImageLayer, ...]:
-    """Return the same layers with blobs of another compression."""
+    """Return the layers with each one's blob replaced by the matching entry of `blobs`.
+
+    The new blobs hold the same files in another compression, such as zstd instead of gzip.
+    """
     return tuple(replace(layer, blob=blob) for layer, blob in zip(layers, blobs, strict=True))
 
 

@@ -95,7 +95,10 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     def with_index(
         self, event: ImageIndexed, config: Descriptor, layer_count: int, platform: Platform
     ) -> LegacyRecords:
-        """Add an index or a further manifest of the image with this configuration, number of layers and platform."""
+        """Return the records with the index or the additional manifest that an `ImageIndexed` event describes.
+
+        `config`, `layer_count` and `platform` describe the image that the event belongs to.
+        """
         image_id = ImageID(config.digest)
         digest = event.index.digest
         has_blobs = len(event.layers) == layer_count

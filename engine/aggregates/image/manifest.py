@@ -26,7 +26,7 @@ class RecordManifest(Command, frozen=True, kw_only=True):
 
 
 class RecordIndex(Command, frozen=True, kw_only=True):
-    """Record an index that is in the store. Does nothing if it is recorded already with these entries."""
+    """Record a multi-platform index that is in the blob store. Does nothing if all its entries are recorded."""
 
     index: StoredIndex
 
@@ -36,7 +36,7 @@ class RecordIndex(Command, frozen=True, kw_only=True):
 
 
 class ForgetManifest(Command, frozen=True, kw_only=True):
-    """Forget a manifest or an index, if it is recorded."""
+    """Remove the record of an image manifest or index. Does nothing if there is no such record."""
 
     digest: Digest
 
@@ -46,34 +46,37 @@ class ForgetManifest(Command, frozen=True, kw_only=True):
 
 
 class ManifestRecorded(Event, frozen=True, kw_only=True):
-    """A manifest has arrived with all its blobs."""
+    """An image manifest and all the blobs that it lists are now in the blob store."""
 
     NAME: ClassVar[str] = "manifest.recorded"
     manifest: StoredManifest
 
 
 class IndexRecorded(Event, frozen=True, kw_only=True):
-    """An index has arrived with at least one of its images."""
+    """A multi-platform index is now in the blob store, together with at least one of the images that it lists."""
 
     NAME: ClassVar[str] = "manifest.index_recorded"
     index: StoredIndex
 
 
 class ManifestForgotten(Event, frozen=True, kw_only=True):
-    """The manifest or index has lost its last image, or its last name."""
+    """An image manifest or index is no longer kept.
+
+    Either all of its images were deleted, or a prune found that no tag or digest refers to it.
+    """
 
     NAME: ClassVar[str] = "manifest.forgotten"
 
 
 class ManifestState(msgspec.Struct, frozen=True, kw_only=True):
-    """A manifest or an index; neither if the digest is not recorded."""
+    """The image manifest or index that is recorded under one digest. Both fields are None if nothing is."""
 
     manifest: StoredManifest | None = None
     index: StoredIndex | None = None
 
     @property
     def blobs(self) -> frozenset[Digest]:
-        """The blobs that this stream keeps in the store."""
+        """The blobs to protect from garbage collection: an index itself, or a manifest and the blobs it lists."""
         descriptors = (self.index.descriptor,) if self.index else self.manifest.blobs if self.manifest else ()
         return frozenset(descriptor.digest for descriptor in descriptors)
 

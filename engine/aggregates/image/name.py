@@ -1,8 +1,8 @@
-"""Image names: one stream for each tag and repository digest, which records what the name refers to (its `Target`).
+"""Records what each image name refers to. A name is a tag or a repository digest, and has its own event stream.
 
-Keys are canonical references, such as `docker.io/library/alpine:latest`. An image's id can be a key too: that stream
-has the manifest or index that the image keeps while it has no name. planning/image/names.py builds all transactions
-that change names.
+The key of a stream is the canonical reference, such as `docker.io/library/alpine:latest`. An image's id can be a key
+too. That stream remembers the image's manifest or index while the image has no name. planning/image/names.py builds all
+transactions that change names.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class ImageNameCommand(Command, frozen=True, kw_only=True):
 
 
 class SetImageName(ImageNameCommand, frozen=True, kw_only=True):
-    """Create a name, or give it another target."""
+    """Create an image name, such as a tag, or point it to another index, manifest or image."""
 
     target: Target
 
@@ -34,7 +34,7 @@ class RemoveImageName(ImageNameCommand, frozen=True, kw_only=True):
 
 
 class ImageNameSet(Event, frozen=True, kw_only=True):
-    """The name refers to this target from now on."""
+    """An image name, such as a tag, now refers to the index, manifest or image in `target`."""
 
     NAME: ClassVar[str] = "image_name.set"
     target: Target

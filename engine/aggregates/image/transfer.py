@@ -42,7 +42,10 @@ class BeginTransfer(TransferCommand, frozen=True, kw_only=True):
 
 
 class LeaseContent(TransferCommand, frozen=True, kw_only=True):
-    """Protect content that the transfer will fetch, or that it uses from the store. Idempotent."""
+    """Protect blobs and layers from garbage collection while a transfer, such as a pull, needs them.
+
+    They may be in the store already, or still have to be downloaded. Repeating the command changes nothing.
+    """
 
     blobs: tuple[Digest, ...] = ()
     layers: tuple[ChainID, ...] = ()
@@ -53,14 +56,20 @@ class ReportTransferDone(TransferCommand, frozen=True, kw_only=True):
 
 
 class ReportTransferFailed(TransferCommand, frozen=True, kw_only=True):
-    """The transfer has failed. Its content is kept for another attempt until `kept_until` (ns), or not at all for 0."""
+    """Report that an image transfer, such as a pull, has failed.
+
+    Its blobs and layers are kept for another attempt until `kept_until` (ns). If that is 0, they are not kept.
+    """
 
     error: str
     kept_until: int = 0
 
 
 class ReleaseLease(TransferCommand, frozen=True, kw_only=True):
-    """Give up the content of an interrupted transfer. `reason` is for users to read."""
+    """Stop protecting the blobs and layers of an interrupted pull from garbage collection.
+
+    `reason` is for users to read.
+    """
 
     reason: str
 
@@ -110,7 +119,7 @@ class TransferStatus(enum.Enum):
 
 
 class TransferState(msgspec.Struct, frozen=True, kw_only=True):
-    """One transfer. `blobs` and `layers` are its leased content, which must not be discarded."""
+    """One pull, load, import or push of an image. Garbage collection must not delete its `blobs` and `layers`."""
 
     transfer_id: str
     status: TransferStatus = TransferStatus.ABSENT

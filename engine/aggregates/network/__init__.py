@@ -1,1 +1,1 @@
-"""The aggregates of networks: a network, the host's ports, and what plugins have granted."""
+"""The aggregates of networking: networks, published host ports, and the resources that plugins have allocated."""

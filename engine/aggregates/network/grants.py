@@ -1,4 +1,6 @@
-"""The ledger of grants: resources, such as pools and addresses, that plugins hold for a network and its endpoints.
+"""Records the address pools, addresses and other resources that plugins have allocated for a network.
+
+Each such resource is called a grant.
 
 The plugin API has no call that lists what a plugin has allocated, so the log records it. The ledger is a separate
 stream, because it must outlive a network that is removed while its plugin is down. For a network that spans nodes, the
@@ -27,19 +29,28 @@ class GrantCommand(Command, frozen=True, kw_only=True):
 
 
 class RecordGrant(GrantCommand, frozen=True, kw_only=True):
-    """Record a grant of a plugin. `pool_id` is the plugin's name for a pool, which may change with a new request."""
+    """Record that a network or IPAM plugin has allocated a resource, such as an address pool or an address.
+
+    `pool_id` is the plugin's own id for a pool. It may change when the pool is requested again.
+    """
 
     pool_id: str = ""
 
 
 class ReportGrantReleased(GrantCommand, frozen=True, kw_only=True):
-    """A grant was given back. `error` says why the plugin has not confirmed that."""
+    """Report that a resource, such as an address, was returned to the plugin that allocated it.
+
+    If the plugin has not confirmed the release, `error` says why.
+    """
 
     error: str = ""
 
 
 class BeginRequest(GrantCommand, frozen=True, kw_only=True):
-    """Record the intent to ask a plugin for a pool or an address. Fields that the plugin chooses are still empty."""
+    """Record that the engine is about to ask an IPAM plugin for an address pool or an address.
+
+    The fields of `grant` that the plugin will choose are still empty.
+    """
 
 
 class ReportRequestEnded(GrantCommand, frozen=True, kw_only=True):
@@ -96,13 +107,13 @@ GrantEvent = GrantRequested | RequestEnded | AnswerLost | GrantRecorded | GrantW
 
 
 class GrantsState(msgspec.Struct, frozen=True, kw_only=True):
-    """What plugins hold for one network.
+    """The resources that plugins have allocated for one network, such as addresses. Each is called a grant.
 
     Attributes:
         held: The grants that are held, oldest first. A grant may depend on earlier ones.
         withdrawn: The grants in `held` that will not be used any more.
         pool_ids: The plugin's names for pools, by subnet.
-        asked: The request without an outcome. There is at most one.
+        asked: The resource that the engine has requested from a plugin, while the answer is outstanding.
         error: The error of the last request.
     """
 

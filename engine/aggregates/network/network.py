@@ -53,7 +53,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         driver_facts: The properties of a driver that is not built in.
         of_swarm: This is a node's copy of a network of its swarm.
         ingress: This is the network of the routing mesh.
-        secrets: The complete `ipam_options` and `options`, if those have placeholders (values/network/secrets.py).
+        secrets: An encrypted copy of `ipam_options` and `options`. It is set if secret values in those fields were
+            replaced by placeholders (values/network/secrets.py).
     """
 
     name: str
@@ -76,7 +77,11 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     has_automatic_subnets: bool = False
 
     def split_secrets(self) -> tuple[NetworkSettings, bytes]:
-        """Return the settings with masked options, and the value to encrypt as `secrets`; b"" if nothing is secret."""
+        """Separate the secret driver options from the settings, so that they can be stored encrypted.
+
+        Returns the settings with placeholders for secret values, and the bytes to encrypt into the field `secrets`. The
+        bytes are empty if no option is secret.
+        """
         ipam_options = self.ipam_options and network_secrets.masked(self.ipam_options)
         public = replace(self, ipam_options=ipam_options, options=network_secrets.masked(self.options))
         return public, b"" if public == self else msgspec.json.encode((self.ipam_options or {}, self.options))
@@ -103,15 +108,16 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     @property
     def node_ipam(self) -> str:
-        """The IPAM driver that a node uses for this network.
+        """The IPAM driver that this engine uses to allocate addresses on the network.
 
-        On a network that spans nodes it is the default driver, which only checks the addresses from the leader.
+        On a swarm network that spans nodes, the swarm's leader allocates the addresses. Each node then uses the default
+        driver, which only checks them.
         """
         return DEFAULT_IPAM if self.driver_record.spans_nodes else self.ipam_driver
 
     @property
     def ipam_plugin(self) -> str:
-        """The plugin that a node asks for addresses, or ""."""
+        """The name of the IPAM plugin that this engine asks for addresses on the network; "" if it asks none."""
         return "" if self.config_only or self.node_ipam in (DEFAULT_IPAM, NULL_IPAM) else self.ipam_driver
 
     @property
@@ -127,7 +133,10 @@ class CreateNetwork(NetworkCommand, frozen=True, kw_only=True):
 
 
 class RedefineNetwork(NetworkCommand, frozen=True, kw_only=True):
-    """Give a predefined network the settings of a changed configuration. Does nothing while it has containers."""
+    """Update a predefined network, such as `bridge`, after the daemon's configuration has changed.
+
+    Does nothing while containers are connected to the network.
+    """
 
     settings: NetworkSettings
 
@@ -139,7 +148,7 @@ class RetireNetwork(NetworkCommand, frozen=True, kw_only=True):
 
 
 class AssignPools(NetworkCommand, frozen=True, kw_only=True):
-    """The pools of an IPAM plugin replace the requested ones."""
+    """Replace the address pools that were requested for a network with those that its IPAM plugin has allocated."""
 
     pools: tuple[Pool, ...]
 
@@ -149,7 +158,10 @@ class ReportNetworkReady(NetworkCommand, frozen=True, kw_only=True):
 
 
 class ReportNetworkFailed(NetworkCommand, frozen=True, kw_only=True):
-    """The kernel refused, and the network is removed again. `fault` is the value of an `ErrorKind`."""
+    """Report that a network could not be created in the kernel. The network is removed again.
+
+    `fault` classifies the error, and is the value of an `ErrorKind`.
+    """
 
     error: str
     fault: str = ""
@@ -167,8 +179,8 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
         roles: The names that identify the container's predecessors (`ContainerState.roles`), such as `shop/web/1`. If
             no preferred address is free, the container gets the address that a predecessor has released.
         avoided: The addresses that stopped containers had last. They are allocated only if no other address is free.
-        avoided_roles: The roles of other containers that have not run yet. The addresses that their predecessors have
-            released are treated like `avoided`.
+        avoided_roles: The `roles` of other containers that have not run yet. Each may want the address of the container
+            that it replaces, so those addresses are treated like `avoided`.
     """
 
     endpoint_id: EndpointID
@@ -186,7 +198,7 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
 
 
 class AssignEndpoint(NetworkCommand, frozen=True, kw_only=True):
-    """Complete an allocated endpoint with what its plugins have answered."""
+    """Update a container's endpoint with the values that the network's plugins have returned, such as addresses."""
 
     endpoint: Endpoint
 
@@ -325,7 +337,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def settled(self) -> bool:
-        """Whether the creation has an outcome."""
+        """Whether the creation of the network has ended, in success or in failure."""
         return self.status not in (NetworkStatus.ABSENT, NetworkStatus.CREATING)
 
     @property
@@ -506,7 +518,10 @@ def _vacated_by(state: NetworkState, roles: Iterable[str]) -> list[str]:
 
 
 def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address: str, prefix_length: int) -> Endpoint:
-    """Return the endpoint with an address of a pool, and with the gateway that belongs to it."""
+    """Return the endpoint with `address` as its IPv4 or IPv6 address, and with the matching gateway.
+
+    `pool` is the address pool that the address comes from. On an overlay network the endpoint gets no gateway.
+    """
     gateway = default_gateway(pool) if settings.driver == BRIDGE.name else pool.gateway
     if settings.driver == OVERLAY.name:
         gateway = ""

@@ -1,7 +1,8 @@
-"""The host's published ports: one stream, so that no two containers hold the same port.
+"""Records which container has reserved which published port of the host.
 
-A container holds its ports from the start's intent to its exit. This aggregate does not know whether another process
-of the host listens on a port: the network driver finds out when it binds.
+All reservations are in one event stream, so two containers cannot get the same port. A container holds its ports from
+the request to start it until it exits. This aggregate does not know whether another process of the host listens on a
+port: the network driver finds out when it binds.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ class ClusterCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
-    """Begin a swarm with one manager. The join tokens and the unlock key are complete and encrypted."""
+    """Create a swarm with one manager. The caller has already generated and encrypted the tokens and unlock key."""
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -54,7 +54,7 @@ class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
 
 
 class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
-    """Change a swarm's settings, and rotate its tokens, unlock key or root.
+    """Change a swarm's settings, and optionally replace its join tokens, unlock key or root certificate.
 
     Attributes:
         version: The version that the client has read.
@@ -74,7 +74,7 @@ class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
 
 
 class EndRootRotation(ClusterCommand, frozen=True, kw_only=True):
-    """End a rotation, because all nodes have certificates signed by the next root.
+    """Finish replacing the swarm's root certificate, because all nodes have certificates signed by the new one.
 
     Attributes:
         certificate: The next root's certificate, as PEM. The new tokens contain its digest.
@@ -87,18 +87,21 @@ class EndRootRotation(ClusterCommand, frozen=True, kw_only=True):
 
 
 class ReportLeader(ClusterCommand, frozen=True, kw_only=True):
-    """A manager became the leader in a term of the consensus."""
+    """Report that the manager `node_id` was elected as the swarm's leader in the Raft term `term`."""
 
     term: int
     node_id: NodeID
 
 
 class ReportForked(ClusterCommand, frozen=True, kw_only=True):
-    """One manager continues alone (`swarm init --force-new-cluster`).
+    """Report that `docker swarm init --force-new-cluster` has made one manager the only one.
+
+    That manager continues the swarm's log from its own copy. This branch of the log is called a history.
 
     Attributes:
-        history: The name of the history that begins here.
-        position: See `ForkPoint`, also for `seal` and `uncertain_from`.
+        history: The name of the new branch.
+        position: The position of the last event before the new branch. `ForkPoint` explains `seal` and
+            `uncertain_from`.
         lost: The nodes that are no longer managers.
     """
 
@@ -162,9 +165,10 @@ class ClusterUnlockKeyChanged(Event, frozen=True, kw_only=True):
 
 
 class ClusterRootRotationBegan(Event, frozen=True, kw_only=True):
-    """From now on the new root signs certificates, and nodes trust both roots.
+    """The swarm has begun to replace its root certificate.
 
-    A rotation that was in progress is abandoned.
+    From now on the new root signs the nodes' certificates, and nodes trust both roots. If an earlier replacement was
+    still in progress, it is abandoned.
     """
 
     NAME: ClassVar[str] = "cluster.root_rotation_began"
@@ -173,7 +177,7 @@ class ClusterRootRotationBegan(Event, frozen=True, kw_only=True):
 
 
 class ClusterRootRotated(Event, frozen=True, kw_only=True):
-    """The old root is no longer trusted."""
+    """The swarm has finished replacing its root certificate. Nodes no longer trust the old one."""
 
     NAME: ClassVar[str] = "cluster.root_rotated"
     at: int
@@ -182,7 +186,7 @@ class ClusterRootRotated(Event, frozen=True, kw_only=True):
 
 
 class ClusterLed(Event, frozen=True, kw_only=True):
-    """This node is the leader until the next such event."""
+    """The manager `node_id` was elected as the swarm's leader in the Raft term `term`."""
 
     NAME: ClassVar[str] = "cluster.led"
     term: int
@@ -190,7 +194,11 @@ class ClusterLed(Event, frozen=True, kw_only=True):
 
 
 class ClusterForked(Event, frozen=True, kw_only=True):
-    """Managers of the old history are refused from now on."""
+    """`docker swarm init --force-new-cluster` has made one manager the only one.
+
+    Its copy of the swarm's log continues under the new name `history`. Managers that still have the log under its
+    previous name are refused from now on.
+    """
 
     NAME: ClassVar[str] = "cluster.forked"
     at: int
@@ -242,8 +250,8 @@ class SwarmState(msgspec.Struct, frozen=True, kw_only=True):
         root: None before the swarm is created.
         next_root: Set during a rotation.
         managers: The nodes that should be managers.
-        history: The name of the log's current history, which is set by each `--force-new-cluster`; "" if there was
-            none.
+        history: The name of the log's current branch. Each `--force-new-cluster` begins a branch with a new name. It is
+            "" if that has never happened.
         term: The term in which the current leader was elected.
         protocol: The swarm's protocol version. It is raised when all nodes support a higher one, and never lowered.
     """
@@ -271,7 +279,7 @@ class SwarmState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def signing_root(self) -> RootCertificate | None:
-        """The root that signs new certificates."""
+        """The root certificate that signs the nodes' certificates. During a rotation, this is the new root."""
         return self.next_root or self.root
 
     @property

@@ -1,4 +1,7 @@
-"""A config of a swarm: a file for tasks that is not secret. Its lifecycle is in task_file.py."""
+"""A swarm config (`docker config`): a file without secrets that services can mount.
+
+Configs follow the same rules as secrets. Those rules are in task_file.py.
+"""
 
 from __future__ import annotations
 

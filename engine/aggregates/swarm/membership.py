@@ -27,7 +27,10 @@ NOT_JOINED = "This node is not part of a swarm"
 
 
 class AddressRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """Addresses as users give them: an address or an interface, with or without a port."""
+    """A node's listen, advertise and data path addresses, as given to `docker swarm init` or `join`.
+
+    Each is an IP address or the name of an interface, with or without a port.
+    """
 
     listen: str = ""
     advertise: str = ""
@@ -68,7 +71,7 @@ class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
     Attributes:
         peer: The node's Raft id; 0 for a worker.
         managers: The addresses to connect to.
-        history: See `SwarmState.history`.
+        history: The name of the current branch of the swarm's log. Each `--force-new-cluster` begins a new branch.
     """
 
     at: int
@@ -81,7 +84,11 @@ class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportRole(MembershipCommand, frozen=True, kw_only=True):
-    """This node became a manager with the Raft id `peer` in the swarm's `history`, or a worker (0)."""
+    """Report that this node has become a manager or a worker.
+
+    `peer` is its Raft id as a manager, or 0 for a worker. `history` names the current branch of the swarm's log, which
+    changes with each `--force-new-cluster`.
+    """
 
     at: int
     peer: int
@@ -115,7 +122,7 @@ class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
-    """The swarm's log has this node as its only member now."""
+    """Report that `--force-new-cluster` was applied to the swarm's log, so this node is the only Raft member."""
 
     point: ForkPoint
 
@@ -136,7 +143,10 @@ class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportLogRewound(MembershipCommand, frozen=True, kw_only=True):
-    """Report that the only manager's log was reset to `position`, and that no node has the later events."""
+    """Report that the swarm's only manager has lost the events after `position` in the swarm's log.
+
+    Its copy of the log was reset to an older state, and no other node has those events.
+    """
 
     position: int
 
@@ -154,7 +164,7 @@ class ReportSwarmChange(MembershipCommand, frozen=True, kw_only=True):
 
     Attributes:
         position: The event's position in the swarm's log. Reporting it again has no effect.
-        report: See `ClusterChanged`.
+        report: A message for people if the event is an automatic rollback of a service; otherwise "".
     """
 
     position: int
@@ -195,10 +205,14 @@ class MembershipMoved(Event, frozen=True, kw_only=True):
 
 
 class MembershipForked(Event, frozen=True, kw_only=True):
-    """From now on this manager does not talk to managers of the old history.
+    """`docker swarm init --force-new-cluster` was run on this node, which becomes the only manager.
+
+    Its copy of the swarm's log continues under the new name `history`. It no longer talks to managers that have the log
+    under its previous name.
 
     Attributes:
-        pending: Whether `membership.log_forked` must follow. False in a log that did not record it.
+        pending: The change still has to be applied to the swarm's log, which `membership.log_forked` will confirm.
+            False in older logs, which did not record this.
         peer: The manager's new Raft id; 0 if it kept the old one.
     """
 
@@ -216,7 +230,10 @@ class MembershipLogForked(Event, frozen=True, kw_only=True):
 
 
 class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
-    """This manager has had no leader since `lost_at`. With `regained`, it has one again."""
+    """This manager has lost contact with the swarm's leader, or has a leader again if `regained` is set.
+
+    In both cases, `lost_at` is the time of the loss.
+    """
 
     NAME: ClassVar[str] = "membership.quorum_changed"
     lost_at: int
@@ -224,7 +241,10 @@ class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
 
 
 class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
-    """While `recovering`, this manager lacks entries that it had acknowledged, and does not vote."""
+    """This manager has begun or finished recovering Raft log entries that it had acknowledged and then lost.
+
+    It does not vote in elections while `recovering` is true.
+    """
 
     NAME: ClassVar[str] = "membership.recovery_changed"
     recovering: bool
@@ -238,7 +258,10 @@ class MembershipLogRewound(Event, frozen=True, kw_only=True):
 
 
 class MembershipDiskRecovered(Event, frozen=True, kw_only=True):
-    """This node's disk has space again. It was full from `full_at` on, when no event could be written about that."""
+    """This node's disk was full since `full_at`, and has free space again.
+
+    The full disk is recorded only now, because no event could be written at the time.
+    """
 
     NAME: ClassVar[str] = "membership.disk_recovered"
     full_at: int
@@ -250,10 +273,11 @@ class MembershipLeft(Event, frozen=True, kw_only=True):
 
 
 class ClusterChanged(Event, frozen=True, kw_only=True):
-    """A message of `/events` with the scope `swarm`.
+    """An object of the swarm, such as a service, has changed. `/events` shows this with the scope `swarm`.
 
     Attributes:
-        report: The text for a person about an automatic rollback. Only the leader records it, so that it is sent once.
+        report: A message for people if the change is an automatic rollback of a service. Only the leader records it, so
+            that it is sent once.
     """
 
     NAME: ClassVar[str] = "membership.cluster_changed"
@@ -311,7 +335,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
         forwarded_position: The position in the swarm's log up to which events were forwarded to clients.
         recovering: Whether its copy of the swarm's log lacks entries that it had acknowledged.
         must_fork: Whether a `--force-new-cluster` is recorded here, but not yet applied to the swarm's log.
-        fork: Where the last fork was applied.
+        fork: The place in the swarm's log at which the last `--force-new-cluster` was applied.
     """
 
     status: MembershipStatus = MembershipStatus.NONE

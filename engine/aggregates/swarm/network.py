@@ -50,7 +50,9 @@ class SwarmNetworkCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """Create a network, in one transaction with `ReserveName` for each of `unique_names`.
+    """Create a swarm network.
+
+    The same transaction must reserve its name and its VXLAN id, with a `ReserveName` for each of `unique_names`.
 
     Attributes:
         vni: The VXLAN id; 0 if each node has a separate network of a local driver. A plugin's network has an id, but no
@@ -64,11 +66,11 @@ class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """Record the answers of the network's plugins.
+    """Record the address pools and options that a swarm network's IPAM and driver plugins have returned.
 
     Attributes:
-        options: What its driver adds.
-        secrets: Replaces the secrets of the settings.
+        options: The options that the network's driver has added.
+        secrets: The new encrypted copy of the network's secret options.
     """
 
     pools: tuple[Pool, ...]
@@ -77,7 +79,10 @@ class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class ReportGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """Report that a node has attached a standalone container. Does nothing if it belongs to another node."""
+    """Report that a node has attached a standalone container to a swarm network.
+
+    Does nothing if the container is already recorded as attached on another node.
+    """
 
     container_id: str
     node_id: NodeID
@@ -93,14 +98,16 @@ class AllocateGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class ReleaseGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """Remove an attachment. Does nothing if the container is another node's."""
+    """Detach a standalone container from a swarm network. Does nothing if it is attached on another node."""
 
     container_id: str
     node_id: NodeID
 
 
 class RemoveSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """Remove a network, in one transaction with `ReleaseName` for each of `unique_names`.
+    """Remove a swarm network.
+
+    The same transaction must release its name and its VXLAN id, with a `ReleaseName` for each of `unique_names`.
 
     Attributes:
         error: How one of its plugins has failed, if that is the reason.
@@ -125,7 +132,10 @@ class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
 
 
 class AttachmentChanged(Event, frozen=True, kw_only=True):
-    """A container's attachment was added or changed, or removed (None)."""
+    """A standalone container was attached to a swarm network, or its attachment has changed.
+
+    An attachment of None means that the container was detached.
+    """
 
     NAME: ClassVar[str] = "swarm_network.guest_changed"
     container_id: str
@@ -192,12 +202,16 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pools(self) -> tuple[Pool, ...]:
-        """The pools from which the leader allocates addresses; none for a local driver, or until plugins answer."""
+        """The address pools from which the swarm's leader allocates addresses on this network.
+
+        There are none if the driver is local to each node, such as `bridge`, or while the network's plugins have not
+        answered yet.
+        """
         return self.settings.pools if self.vni and not self.awaits_plugins else ()
 
     @property
     def ipam_plugin(self) -> str:
-        """The plugin that the leader asks for addresses, or ""."""
+        """The name of the IPAM plugin that the swarm's leader asks for addresses; "" if it asks none."""
         return self.settings.ipam_driver if self.vni and self.settings.ipam_driver != DEFAULT_IPAM else ""
 
     @property

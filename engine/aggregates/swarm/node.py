@@ -41,7 +41,10 @@ class NodeCommand(Command, frozen=True, kw_only=True):
 
 
 class AdmitNode(NodeCommand, frozen=True, kw_only=True):
-    """A node presented a join token, or created the swarm. `peer` is its Raft id, or 0 for a worker."""
+    """Add a node that has presented a join token, or has created the swarm.
+
+    `peer` is its Raft id if it is a manager, and 0 for a worker.
+    """
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -65,7 +68,10 @@ class ReportNodeReady(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportNodeDown(NodeCommand, frozen=True, kw_only=True):
-    """A node is silent, has stopped or left, or cannot work. `message` says which."""
+    """Report that a node is down.
+
+    `message` says why: it sends no heartbeats, has stopped, has left the swarm, or cannot work, as with a full disk.
+    """
 
     at: int
     message: str
@@ -87,21 +93,24 @@ class MoveNode(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportReplication(NodeCommand, frozen=True, kw_only=True):
-    """Report why the leader's entries do not reach this manager. An empty `unreachable` means that they do again."""
+    """Report whether the leader can replicate the Raft log to this manager.
+
+    `unreachable` says why it cannot. An empty string means that replication works again.
+    """
 
     at: int
     unreachable: str
 
 
 class ReportNodeConditions(NodeCommand, frozen=True, kw_only=True):
-    """Replace the conditions of a ready node: the problems that do not take it down."""
+    """Replace a ready node's list of current problems. These problems are too minor to mark the node as down."""
 
     at: int
     conditions: tuple[Condition, ...]
 
 
 class NumberNode(NodeCommand, frozen=True, kw_only=True):
-    """Give a node its number in the routing mesh, unless it has one."""
+    """Give a node a unique number, unless it has one. Its MAC address in the routing mesh is derived from it."""
 
     at: int
     number: int
@@ -155,7 +164,10 @@ class NodeMoved(Event, frozen=True, kw_only=True):
 
 
 class NodeReplicationChanged(Event, frozen=True, kw_only=True):
-    """The leader's entries do not reach this manager, for the reason `unreachable`; "" means that they do again."""
+    """Replication of the Raft log from the leader to this manager has stopped or resumed.
+
+    `unreachable` says why it has stopped. An empty string means that it works again.
+    """
 
     NAME: ClassVar[str] = "node.replication_changed"
     at: int
@@ -258,11 +270,11 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     unreachable: str = ""
     """Why the leader's entries do not arrive at this manager; "" if they do."""
     conditions: tuple[Condition, ...] = ()
-    """What is wrong with the node although it is ready. A node that is down has none."""
+    """The problems that the node last reported while it was ready. They stay recorded when it goes down."""
 
     @property
     def warnings(self) -> str:
-        """The conditions with their remedies, as one text."""
+        """The node's current problems as one text, each followed by advice on how to fix it."""
         return " ".join(f"{condition.cause}. {condition.remedy}" for condition in self.conditions)
 
     @property

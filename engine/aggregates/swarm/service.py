@@ -1,7 +1,8 @@
-"""A service: its specs, its addresses and ports, and the progress of its update. Stored in the swarm's log.
+"""A swarm service: its specs, its addresses and ports, and the progress of its update. Stored in the swarm's log.
 
-Tasks name the revision that they were made from, so the log has each spec once. The service also numbers its tasks: a
-plan that was made on an older state is refused here, so no task is made twice.
+Each version of the spec is called a revision. A task refers to its revision by number, so the log stores each spec only
+once. The service also counts its tasks. If the leader plans new tasks from an outdated count, the plan is refused, so
+no task is created twice.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class UpdateProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The state of a rolling update or a rollback.
 
     Attributes:
-        slots: How many slots had to be updated at the start.
+        slots: How many slots had to be updated at the start. A slot is the place of one replica, or of one node in a
+            global service.
         failed: The slots whose new task has failed.
     """
 
@@ -56,7 +58,7 @@ class ServiceCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateService(ServiceCommand, frozen=True, kw_only=True):
-    """Create a service, in one transaction with `ReserveName`."""
+    """Create a swarm service. The same transaction must reserve its name with `ReserveName`."""
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -82,7 +84,10 @@ class RollBackService(ServiceCommand, frozen=True, kw_only=True):
 
 
 class RemoveService(ServiceCommand, frozen=True, kw_only=True):
-    """Remove a service, in one transaction with `ReleaseName`. The stream ends when its tasks are gone."""
+    """Remove a swarm service. The same transaction must release its name with `ReleaseName`.
+
+    The service's event stream ends only when its tasks are gone.
+    """
 
     at: int
 
@@ -112,7 +117,7 @@ class ReportUpdate(ServiceCommand, frozen=True, kw_only=True):
 
 
 class DropRevisions(ServiceCommand, frozen=True, kw_only=True):
-    """Delete revisions that no task uses any more."""
+    """Delete old versions of a service's spec that no task uses any more."""
 
     versions: tuple[int, ...]
 

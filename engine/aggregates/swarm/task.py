@@ -1,8 +1,10 @@
 """A task: one attempt to run a container of a service on a node. Stored in the swarm's log.
 
 The leader sets a task's desired phase, with a reason, and the task's node reports the phase that it has actually
-reached. Both phases only move forward, so a task is never restarted: a new task replaces it. The one exception is a
-*provisional* shutdown, which the leader can cancel because the node has not been told about it yet.
+reached. Both phases only move forward, so a task is never restarted: a new task replaces it.
+
+There is one exception. When a node becomes unreachable, the leader marks its tasks for shutdown, but does not tell the
+node yet. Such a shutdown is called *provisional*, and the leader can cancel it if the node comes back in time.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ ABOUT_NODE = "its node"
 
 
 class Phase(enum.Enum):
-    """Docker's `TaskState`, in its order. READY, RUNNING, SHUTDOWN and REMOVE can be desired."""
+    """The phases of a swarm task, which Docker calls `TaskState`, from the earliest to the latest.
+
+    The leader can set only READY, RUNNING, SHUTDOWN or REMOVE as a task's desired phase.
+    """
 
     PENDING = "pending"
     ASSIGNED = "assigned"
@@ -49,7 +54,7 @@ class Phase(enum.Enum):
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is known of a task.
+    """The last reported status of a swarm task, such as its phase, its exit code and any error.
 
     Attributes:
         ports: The ports that the task publishes on its own node.
@@ -82,9 +87,9 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         not_before: When it may start.
-        attempts: The restarts of its slot since the spec has changed.
+        attempts: How often this replica has been restarted, each time as a new task, since the service's spec changed.
         attempted_at: The times of those restarts, if they are within the restart policy's window.
-        failures: The node and the time of each recent failure of the slot.
+        failures: The node and the time of each recent failure of this replica's earlier tasks.
         crashes: How many of its predecessors in a row have ended soon after their start.
     """
 
@@ -135,7 +140,10 @@ class TaskCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateTask(TaskCommand, frozen=True, kw_only=True):
-    """Create a task, in one transaction with the service's `BeginPlan`. `TaskState` explains the fields."""
+    """Create a swarm task. `TaskState` explains the fields.
+
+    The same transaction must contain the service's `BeginPlan`, which guards against creating the task twice.
+    """
 
     BEGINS: ClassVar[bool] = True
     service_id: ServiceID
@@ -154,9 +162,10 @@ class AssignTask(TaskCommand, frozen=True, kw_only=True):
 
 
 class WantTask(TaskCommand, frozen=True, kw_only=True):
-    """Set a task's desired phase. `TaskState` explains the fields.
+    """Set the phase that a swarm task should reach, such as RUNNING or SHUTDOWN. `TaskState` explains the fields.
 
-    Does nothing if a later phase is desired already, except that it makes a provisional shutdown final.
+    Does nothing if this phase or a later one is desired already. The exception is a shutdown that can still be
+    cancelled (`provisional`): repeating it without `provisional` makes it final.
     """
 
     desired: Phase
@@ -166,15 +175,23 @@ class WantTask(TaskCommand, frozen=True, kw_only=True):
 
 
 class ReinstateTask(TaskCommand, frozen=True, kw_only=True):
-    """Take back a provisional shutdown. Does nothing for any other task."""
+    """Cancel the shutdown of a task whose node was unreachable and has come back.
+
+    Does nothing unless the shutdown is still `provisional`, which means that the node has not been told about it.
+    """
 
 
 class ReportTaskWithdrawn(TaskCommand, frozen=True, kw_only=True):
-    """No node sends new connections to the task any more. Does nothing unless it `is_draining`."""
+    """Report that all nodes have taken a task out of their load balancers, so that it can be stopped.
+
+    Does nothing unless the task is waiting for that (`TaskState.is_draining`).
+    """
 
 
 class ReportTask(TaskCommand, frozen=True, kw_only=True):
-    """Record what is seen of a task. Does nothing for another node's task, or if the report is repeated or late.
+    """Record the observed status of a swarm task, such as its phase and exit code.
+
+    Does nothing if the report comes from a node other than the task's, is a repeat, or is older than the last one.
 
     Attributes:
         node_id: "" if the task has no node yet.
@@ -218,7 +235,11 @@ class TaskWanted(Event, frozen=True, kw_only=True):
 
 
 class TaskReinstated(Event, frozen=True, kw_only=True):
-    """A provisional shutdown is cancelled: the task's node came back before its replacement was given a node."""
+    """The shutdown of a task is cancelled, and the task keeps running.
+
+    The leader had marked it for shutdown because its node was unreachable. The node came back before a replacement task
+    was assigned to a node.
+    """
 
     NAME: ClassVar[str] = "task.reinstated"
     at: int
@@ -325,7 +346,10 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def serves(self) -> bool:
-        """Whether the task receives connections to its service."""
+        """Whether load balancers send the service's connections to this task.
+
+        They do if the task is running, is not unhealthy, and is not meant to stop.
+        """
         return self.is_wanted and self.is_running and not self.seen.is_unhealthy
 
     @property
@@ -339,7 +363,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def occupies(self) -> bool:
-        """Whether the task holds its reserved resources and its addresses."""
+        """Whether the task is assigned to a node and has not ended, so its resources and addresses are reserved."""
         return self.status is TaskStatus.ASSIGNED
 
     @property
@@ -349,7 +373,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def slot_number(self) -> int:
-        """Docker's `Slot`: 0 in the global modes."""
+        """The task's replica number, which Docker calls `Slot`. It is 0 for a global service or a global job."""
         return int(self.slot) if len(self.slot) < ID_LENGTH else 0
 
     def name_in(self, service_name: str) -> str:

@@ -30,7 +30,7 @@ class FileCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateFile(FileCommand, frozen=True, kw_only=True):
-    """Create a secret or config, in one transaction with `ReserveName`.
+    """Create a swarm secret or config. The same transaction must reserve its name with `ReserveName`.
 
     Attributes:
         driver: The plugin that has a secret's value; `value` is None then.
@@ -45,7 +45,7 @@ class CreateFile(FileCommand, frozen=True, kw_only=True):
 
 
 class UpdateFile(FileCommand, frozen=True, kw_only=True):
-    """Change the labels. Anything else is refused.
+    """Change the labels of a swarm secret or config. A change of its name or value is refused.
 
     Attributes:
         other_value: Whether the client sent a value that differs from the file's.
@@ -58,7 +58,7 @@ class UpdateFile(FileCommand, frozen=True, kw_only=True):
 
 
 class RemoveFile(FileCommand, frozen=True, kw_only=True):
-    """Remove a secret or config, in one transaction with `ReleaseName`."""
+    """Remove a swarm secret or config. The same transaction must release its name with `ReleaseName`."""
 
 
 class FileCreated(Event, frozen=True, kw_only=True):
@@ -102,7 +102,7 @@ S = TypeVar("S", bound=FileState)
 
 
 class FileKind(Generic[S]):
-    """The rules of one kind of file.
+    """The rules for either swarm secrets or swarm configs. There is one instance for each.
 
     Args:
         name: The name of the kind's aggregate.

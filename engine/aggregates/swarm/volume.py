@@ -1,6 +1,7 @@
-"""A volume of the whole swarm, which a CSI plugin provides. Stored in the swarm's log.
+"""A cluster volume: a volume that a CSI storage plugin provides to the whole swarm. Stored in the swarm's log.
 
-Its status and its publications say which call of the plugin is due: docs/internals/design/cluster-volumes.md.
+Before a node can use the volume, the plugin must attach it to that node, which CSI calls publishing. The volume's state
+tells the engine which plugin call to make next. See docs/internals/design/cluster-volumes.md.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ _WHEN_WITHDRAWN = {_P.ATTACHING: _P.DETACHING, _P.PUBLISHED: _P.UNMOUNTING}
 
 
 class Publication(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A volume on one node.
+    """The attachment of a cluster volume to one node. CSI calls attaching a volume "publishing" it.
 
     Attributes:
-        serial: The publication's number among all that the volume has had.
+        serial: A sequence number, which increases each time the volume is attached to a node.
         csi_node_id: The plugin's name for the node.
         context: The data that the plugin on the leader passes to the plugin on the node.
-        error: The error of the pending call.
+        error: Why the last plugin call has failed, while that call is being retried; otherwise "".
     """
 
     serial: int
@@ -64,7 +65,7 @@ class ClusterVolumeCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """Create a volume, in one transaction with `ReserveName`."""
+    """Create a cluster volume. The same transaction must reserve its name with `ReserveName`."""
 
     BEGINS: ClassVar[bool] = True
     settings: VolumeSettings
@@ -88,7 +89,7 @@ class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class PublishVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """Publish a volume on a node.
+    """Request that the CSI plugin attach a cluster volume to a node.
 
     Does nothing if the volume is already published on another node with the same CSI node id. The plugin cannot tell
     the two nodes apart, so detaching the volume from one would detach it from both.
@@ -104,9 +105,9 @@ class WithdrawVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class ReportPublication(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """Report the outcome of a CSI plugin call for a volume's publication on a node.
+    """Report the result of a CSI plugin call that attaches a volume to a node, unmounts it, or detaches it.
 
-    `state` is the publication's state for which the call was made. Does nothing if that state has changed since.
+    `state` is the state that the attachment had when the call was made. Does nothing if that state has changed since.
     """
 
     node_id: NodeID
@@ -121,7 +122,10 @@ class RemoveClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class ForgetClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """End a volume after its plugin has deleted it, or by force, in one transaction with `ReleaseName`."""
+    """Remove a cluster volume from the swarm, after its plugin has deleted it or when a user forces the removal.
+
+    The same transaction must release its name with `ReleaseName`.
+    """
 
 
 class ClusterVolumeCreated(Event, frozen=True, kw_only=True):
@@ -151,7 +155,10 @@ class ClusterVolumeFailed(Event, frozen=True, kw_only=True):
 
 
 class PublicationChanged(Event, frozen=True, kw_only=True):
-    """A volume's publication on a node has begun or changed its state, or has ended (None)."""
+    """The attachment of a cluster volume to a node has begun, changed its state, or ended.
+
+    `publication` is None if it has ended.
+    """
 
     NAME: ClassVar[str] = "cluster_volume.publication_changed"
     at: int
@@ -210,12 +217,12 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
     """A cluster volume.
 
     Attributes:
-        info: None until the plugin has created it.
+        info: What the plugin has reported about the volume; None until the plugin has created it.
         error: The error of the volume's creation or deletion.
         serial: The serial number of the newest publication.
         version: Counts the changes by users.
-        settings_secrets: The complete `settings`, if those have placeholders.
-        info_secrets: The complete `info`, if it has placeholders.
+        settings_secrets: An encrypted copy of `settings`, if secret values there were replaced by placeholders.
+        info_secrets: An encrypted copy of `info`, if secret values there were replaced by placeholders.
     """
 
     id: str
@@ -248,7 +255,7 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pending_error(self) -> str:
-        """The error of a call that is being repeated; "" if there is none."""
+        """The error of a failed CSI plugin call for this volume that is being retried; "" if there is none."""
         return self.error or next(
             (publication.error for publication in self.publications.values() if publication.error), ""
         )
@@ -351,7 +358,10 @@ def _publication(
 
 
 def call_outcome(volume: ClusterVolumeState, node_id: NodeID, at: int, error: str = "") -> ReportPublication:
-    """Return the report that a publication's pending plugin call has ended. An empty `error` means success."""
+    """Return the command that reports the result of the CSI plugin call for this volume on the node `node_id`.
+
+    The call has attached, unmounted or detached the volume. An empty `error` means success.
+    """
     pending = volume.publications[node_id]
     return ReportPublication(
         volume_id=volume.id, at=at, node_id=node_id, serial=pending.serial, state=pending.state, error=error

@@ -1,4 +1,6 @@
-"""The history of what was wrong with the engine and its host. One stream, `conditions:host`.
+"""Records when problems of the engine or its host, such as a full disk, appear and disappear.
+
+Such a problem is called a condition. All these events are in one stream, `conditions:host`.
 
 | state of a condition | it is reported | event |
 |---|---|---|
@@ -23,7 +25,7 @@ HOST = "host"
 
 
 class ReportConditions(Command, frozen=True, kw_only=True):
-    """All conditions that hold now."""
+    """Report all current problems of the engine and its host. A recorded problem that is not listed is cleared."""
 
     conditions: tuple[Condition, ...]
 
@@ -33,21 +35,21 @@ class ReportConditions(Command, frozen=True, kw_only=True):
 
 
 class ConditionRaised(Event, frozen=True, kw_only=True):
-    """Something is wrong, or has changed its severity or its cause."""
+    """A problem of the engine or its host has appeared, or a known one has a new severity or cause."""
 
     NAME: ClassVar[str] = "conditions.raised"
     condition: Condition
 
 
 class ConditionCleared(Event, frozen=True, kw_only=True):
-    """The cause of a condition is gone."""
+    """A problem of the engine or its host, such as a full disk, no longer exists."""
 
     NAME: ClassVar[str] = "conditions.cleared"
     condition: Condition
 
 
 class ConditionsState(msgspec.Struct, frozen=True, kw_only=True):
-    """The conditions that hold, by their keys."""
+    """The current problems of the engine and its host, by `Condition.key`."""
 
     host: str
     open: Mapping[str, Condition] = {}

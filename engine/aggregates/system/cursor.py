@@ -24,7 +24,7 @@ class CursorCommand(Command, frozen=True, kw_only=True):
 
 
 class MoveCursor(CursorCommand, frozen=True, kw_only=True):
-    """Set a cursor to the last message that its reader has dealt with. The first move creates it."""
+    """Store how far a client has read `/events`, in a named cursor. The cursor is created if it does not exist."""
 
     after: int
 

@@ -56,23 +56,31 @@ class ReportDaemonStopped(DaemonCommand, frozen=True, kw_only=True):
 
 
 class ReportRecovered(DaemonCommand, frozen=True, kw_only=True):
-    """The outcome for the containers that were running when the previous engine ended."""
+    """Report, after an engine start, what became of the containers that were running before.
+
+    `adopted` counts those that kept running. `lost` counts those that ended without a recorded exit.
+    """
 
     adopted: int
     lost: int
 
 
 class ReportSupervisorLost(DaemonCommand, frozen=True, kw_only=True):
-    """Report that the supervisor process has died.
+    """Report that the supervisor, the parent process of all containers, has died.
 
-    Each affected container reports this. Reports within `SAME_LOSS_NS` of the recorded loss append no further event.
+    The engine sends this report once for each affected container. Reports within ten seconds (`SAME_LOSS_NS`) of the
+    recorded one append no further event.
     """
 
     at: int
 
 
 class ReplaceSupervisor(DaemonCommand, frozen=True, kw_only=True):
-    """Stop all containers, end the supervisor, and start them again. Does nothing if that has begun already."""
+    """Replace the supervisor, the parent process of all containers, with a new one.
+
+    The engine stops all containers, ends the supervisor, and starts the containers again. Does nothing if a replacement
+    is already in progress.
+    """
 
     at: int
 
@@ -83,7 +91,7 @@ class ReportSupervisorReplacement(DaemonCommand, frozen=True, kw_only=True):
 
 
 class DiskUser(msgspec.Struct, frozen=True, kw_only=True):
-    """A user of disk space. `what` describes it (`the log of container web`), and `size` is in bytes."""
+    """Something that takes up disk space. `what` describes it (`the log of container web`), and `size` is in bytes."""
 
     what: str
     size: int
@@ -96,7 +104,7 @@ class ReportDiskFilled(DaemonCommand, frozen=True, kw_only=True):
 
 
 class DiskFilled(Event, frozen=True, kw_only=True):
-    """The disk of the data root is full, or nearly. `largest` are the containers and volumes that take most."""
+    """The disk with the engine's data is full, or nearly full. `largest` lists the biggest containers and volumes."""
 
     NAME: ClassVar[str] = "daemon.disk_filled"
     at: int
@@ -136,7 +144,7 @@ class DaemonStopped(Event, frozen=True, kw_only=True):
 
 
 class DaemonRecovered(Event, frozen=True, kw_only=True):
-    """The engine has taken over from the previous one.
+    """After its start, the engine has checked the containers that were running when it last stopped.
 
     Attributes:
         adopted: How many containers kept running without an engine.
@@ -163,7 +171,10 @@ class SupervisorReplacementRequested(Event, frozen=True, kw_only=True):
 
 
 class SupervisorReplacementEnded(Event, frozen=True, kw_only=True):
-    """The old supervisor has ended, unless there are `survivors`: the names of containers that could not be stopped."""
+    """The attempt to replace the supervisor, the parent process of all containers, has ended.
+
+    `survivors` names the containers that could not be stopped. The old supervisor has exited only if there are none.
+    """
 
     NAME: ClassVar[str] = "daemon.replacement_ended"
     at: int

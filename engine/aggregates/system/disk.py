@@ -47,13 +47,16 @@ class DiskCommand(Command, frozen=True, kw_only=True):
 
 
 class DiscardOutput(DiskCommand, frozen=True, kw_only=True):
-    """See `OutputDiscardRequested`."""
+    """Request the deletion of the oldest rotated log files of these containers, to free disk space."""
 
     containers: tuple[ContainerID, ...]
 
 
 class ReportFreed(DiskCommand, frozen=True, kw_only=True):
-    """See `SpaceFreed`."""
+    """Report that the engine has deleted one kind of data, such as build cache, because disk space was low.
+
+    `SpaceFreed` explains the fields.
+    """
 
     step: FreeingStep
     count: int
@@ -63,14 +66,17 @@ class ReportFreed(DiskCommand, frozen=True, kw_only=True):
 
 
 class RecordPlacement(DiskCommand, frozen=True, kw_only=True):
-    """See `PlacementChanged`. Does nothing if the log already says so."""
+    """Record that a folder in the data root is a mount point or a symbolic link, and so may be on another disk.
+
+    A `placement` of None means that the engine no longer expects one there. Does nothing if nothing has changed.
+    """
 
     path: str
     placement: Placement | None
 
 
 class PlacementChanged(Event, frozen=True, kw_only=True):
-    """A folder of the data root has become a mount or a link, or is no longer expected to be one.
+    """A folder in the data root is now known to be a mount point or a symbolic link, or no longer is.
 
     Attributes:
         path: The folder, relative to the data root.
@@ -91,7 +97,7 @@ class OutputDiscardRequested(Event, frozen=True, kw_only=True):
 
 
 class SpaceFreed(Event, frozen=True, kw_only=True):
-    """A step has freed space.
+    """The engine has deleted one kind of data (`step`), such as build cache, because disk space was low.
 
     Attributes:
         count: How many images, files or records it has deleted.

@@ -1,6 +1,7 @@
-"""Drift: differences between the log and the machine, and how the engine repaired them. One stream, `drift:host`.
+"""Records drift: differences between what the event log says and what exists on the host, such as a missing bridge.
 
-Only differences that the engine is about to repair are recorded; a check alone appends no event.
+The stream `drift:host` has these differences and their repairs. Only differences that the engine is about to repair are
+recorded; a check alone appends no event.
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ class DriftCommand(Command, frozen=True, kw_only=True):
 
 
 class ReportDrift(DriftCommand, frozen=True, kw_only=True):
-    """The differences that a check has found, and that the engine repairs next.
+    """Report differences between the event log and the host, such as a missing bridge, before repairing them.
 
     Attributes:
-        partial: The check covered only a part of the machine, so it says nothing about other open differences.
+        partial: The check covered only a part of the host, so recorded differences that it does not list may still
+            exist.
     """
 
     at: int
@@ -41,7 +43,10 @@ class ReportRepaired(DriftCommand, frozen=True, kw_only=True):
 
 
 class ReportUnmended(DriftCommand, frozen=True, kw_only=True):
-    """The repair failed, or the engine cannot repair this kind."""
+    """Report that a difference between the event log and the host remains.
+
+    Either the repair has failed, or the engine cannot repair this kind of difference.
+    """
 
     at: int
     difference: Difference
@@ -49,7 +54,7 @@ class ReportUnmended(DriftCommand, frozen=True, kw_only=True):
 
 
 class DriftFound(Event, frozen=True, kw_only=True):
-    """The intent to repair these differences."""
+    """The host differs from the event log, for example by a missing bridge. The engine repairs that next."""
 
     NAME: ClassVar[str] = "drift.found"
     at: int
@@ -63,7 +68,7 @@ class DriftRepaired(Event, frozen=True, kw_only=True):
 
 
 class DriftLeft(Event, frozen=True, kw_only=True):
-    """The difference could not be repaired and remains."""
+    """A difference between the event log and the host could not be repaired. `error` says why."""
 
     NAME: ClassVar[str] = "drift.left"
     at: int
@@ -72,7 +77,7 @@ class DriftLeft(Event, frozen=True, kw_only=True):
 
 
 class DriftEnded(Event, frozen=True, kw_only=True):
-    """These differences no longer exist, although no repair was recorded.
+    """These differences between the event log and the host are gone, although no repair was recorded.
 
     Either somebody else repaired them, or the engine did and crashed before it could record that.
     """
@@ -86,7 +91,7 @@ DriftEvent = DriftFound | DriftRepaired | DriftLeft | DriftEnded
 
 
 class DriftState(msgspec.Struct, frozen=True, kw_only=True):
-    """The differences that are not repaired, by key, and the number of repaired ones."""
+    """The unrepaired differences between the event log and the host (`open`), and a count of repairs (`mended`)."""
 
     host: str
     open: Mapping[str, Difference] = {}

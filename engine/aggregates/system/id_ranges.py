@@ -29,13 +29,16 @@ class IdRangeCommand(Command, frozen=True, kw_only=True):
 
 
 class LeaseIdRange(IdRangeCommand, frozen=True, kw_only=True):
-    """Lease a free range of the pool, unless the container already has one from it. It must not be running."""
+    """Reserve a range of user and group ids for a container with `userns=auto`. It must not be running.
+
+    Does nothing if the container already has a range that lies within the given pool of ids.
+    """
 
     pool: IdPool
 
 
 class ReleaseIdRange(IdRangeCommand, frozen=True, kw_only=True):
-    """Release the container's range; does nothing if it has none."""
+    """Release a container's range of user and group ids. Does nothing if it has none."""
 
 
 class IdRangeLeased(Event, frozen=True, kw_only=True):
@@ -52,7 +55,7 @@ class IdRangeReleased(Event, frozen=True, kw_only=True):
 
 
 class IdRangesState(msgspec.Struct, frozen=True, kw_only=True):
-    """The leases of the host.
+    """The ranges of user and group ids that are reserved for containers with `userns=auto`.
 
     Attributes:
         held: The first id of each container's range.

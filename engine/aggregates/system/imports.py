@@ -19,7 +19,10 @@ HOST = "host"
 
 
 class ObjectRef(NamedTuple):
-    """Names an image, volume, network or container. Events and messages have its text, such as `volume data`."""
+    """The kind and the name of an image, volume, network or container that is imported from Docker.
+
+    Events and messages use its text form, such as `volume data` for the volume named `data`.
+    """
 
     kind: ObjectKind
     name: str
@@ -29,7 +32,7 @@ class ObjectRef(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> ObjectRef:
-        """Return the reference that has this text. Raises ValueError."""
+        """Parse a kind and a name, such as `volume data`. Raises ValueError."""
         kind, _, name = text.partition(" ")
         return cls(ObjectKind(kind), name)
 
@@ -51,7 +54,10 @@ class ObjectRef(NamedTuple):
 
 
 class ReportImport(Command, frozen=True, kw_only=True):
-    """See `ImportProgressed`."""
+    """Report that an import from Docker has begun, made progress, or ended.
+
+    `ImportProgressed` explains the fields.
+    """
 
     unfinished: str = ""
     reserved: tuple[str, ...] = ()
@@ -100,7 +106,10 @@ class ImportProgressed(Event, frozen=True, kw_only=True):
 
 
 class ImportState(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields are those of `ImportProgressed`."""
+    """The progress of the import from Docker: which objects are imported, and which are still to come.
+
+    It accumulates all `ImportProgressed` events. That class explains the fields.
+    """
 
     unfinished: str = ""
     reserved: tuple[str, ...] = ()

@@ -42,7 +42,10 @@ class NameCommand(Command, frozen=True, kw_only=True):
 
 
 class ReserveName(NameCommand, frozen=True, kw_only=True):
-    """Reserve a free name. Rejected(CONFLICT) if another owner has it. Idempotent for the same owner."""
+    """Reserve a unique name, such as a container's, for an object.
+
+    Raises Rejected(CONFLICT) if another object has the name. Does nothing if this object has it already.
+    """
 
     owner: str
 
@@ -68,7 +71,10 @@ class NameState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def name_key(kind: NameKind, name: str) -> str:
-    """Return the key of a name's stream. Secrets, configs and services ignore case, as in swarmkit's store."""
+    """Return the key of the event stream that reserves a name, such as `container/web`.
+
+    The names of secrets, configs and services are case-insensitive, as in swarmkit's store.
+    """
     ignores_case = kind in (NameKind.SECRET, NameKind.CONFIG, NameKind.SERVICE)
     return f"{kind.value}/{name.lower() if ignores_case else name}"
 

@@ -50,7 +50,8 @@ class RequestRefused(Event, frozen=True, kw_only=True):
     """A request was refused.
 
     Attributes:
-        unrecorded: How many refusals of the same client came too fast to be recorded, since its last recorded one.
+        unrecorded: How many refusals of this client were skipped since its last recorded one, because they came too
+            fast.
     """
 
     NAME: ClassVar[str] = "refusal.recorded"

@@ -1,7 +1,9 @@
-"""Segments of the archive: one stream for each, by its first position, with every change of the segment.
+"""Records every change of the archive, which holds the log's older events in files called segments.
 
-The event and the change of the archive's manifest are committed together. Each event has a hash of the whole manifest,
-so the newest event authenticates the list of segments, and through it every file of the archive. Nothing can disappear
+Each segment has one event stream, whose key is the position of the segment's first event.
+
+The archive's manifest lists all segments. A change of the manifest is committed together with its event, and the event
+has a hash of the whole manifest. So the newest event authenticates every file of the archive, and nothing can disappear
 from the archive without an event.
 """
 
@@ -18,7 +20,7 @@ KIND = "segment"
 
 
 class SegmentChange(enum.Enum):
-    """What happened to a segment.
+    """What happened to a segment, which is one file of archived events.
 
     Attributes:
         SEALED: It was written.
@@ -34,7 +36,7 @@ class SegmentChange(enum.Enum):
 
 
 class RecordSegment(Command, frozen=True, kw_only=True):
-    """Record a change of the segment with the positions `first` to `last`.
+    """Record a change of the archive file (segment) that holds the events at the positions `first` to `last`.
 
     Attributes:
         removed: How many events this change removed. For `FOUND`, how many were missing.
@@ -53,7 +55,7 @@ class RecordSegment(Command, frozen=True, kw_only=True):
 
 
 class SegmentRecorded(Event, frozen=True, kw_only=True):
-    """Fields as in RecordSegment."""
+    """A file of archived events (a segment) was written or changed. `RecordSegment` explains the fields."""
 
     NAME: ClassVar[str] = "segment.recorded"
     last: int
@@ -63,7 +65,7 @@ class SegmentRecorded(Event, frozen=True, kw_only=True):
 
 
 class SegmentState(msgspec.Struct, frozen=True, kw_only=True):
-    """One segment, and how many events all its changes have removed."""
+    """One file of archived events. `removed` counts the events that have been removed from it so far."""
 
     first: str
     removed: int = 0
