@@ -1,5 +1,5 @@
-"""Reactors make the machine match the log.
+"""Reactors are background tasks that make the machine match the state that the event log describes.
 
-Each computes from a state which effects are due, performs them through drivers, and records the results with report
-commands.
+A reactor reads a state, such as "this container is starting", and computes the necessary actions (effects). It performs
+them through drivers, and records the results in the event log.
 """

@@ -1,4 +1,7 @@
-"""Measures the files of removed objects, and deletes them and their keys when undo no longer keeps them."""
+"""Manages the files that are kept so that `docker undo` can restore removed containers, volumes and images.
+
+It measures their size. When an object can no longer be restored, it deletes the files and the object's encryption key.
+"""
 
 from __future__ import annotations
 
@@ -58,10 +61,10 @@ _DECIDERS: dict[ObjectKind, Decider[Any]] = {
 
 
 class KeptFileReactor:
-    """Measures kept files, and deletes them when their records are discarded.
+    """Measures the files that are kept for `docker undo`, and deletes them when their undo records are discarded.
 
     Attributes:
-        files_lock: Held while files are deleted, which on a full disk happens before that is in the log.
+        files_lock: Held while files are deleted. On a full disk, they are deleted before the event log says so.
     """
 
     def __init__(
@@ -83,7 +86,11 @@ class KeptFileReactor:
         self.cancel_scope = trio.CancelScope()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Complete what an earlier engine has left, then follow the log from `after`."""
+        """Measure and delete the files kept for `docker undo` in the background, until cancelled.
+
+        This finishes the deletions that the previous engine left, and handles those requested after log position
+        `after`.
+        """
         with self.cancel_scope:
             async with trio.open_nursery() as nursery:
                 run_forever(nursery, "sizes of kept files", self._measure_forever)
@@ -100,7 +107,10 @@ class KeptFileReactor:
         return await self._files.poll_disk(folder)
 
     async def disks(self) -> limits.Disks:
-        """Return the file systems of kept files. Those that are missing or fail are left out, and so lose nothing."""
+        """Return the total and free space of the file systems with files kept for `docker undo`, by kind of object.
+
+        A disk that is missing or cannot be read is left out, so that nothing on it is deleted for lack of space.
+        """
         disks = {}
         for kind, folder in limits.FOLDERS.items():
             with suppress(DriverError):
@@ -108,7 +118,7 @@ class KeptFileReactor:
         return disks
 
     async def delete_leftovers(self) -> DiskSpace:
-        """Like `empty_trash`, but first delete unused image content, such as the remains of failed pulls.
+        """Delete unused image blobs and layers, empty the engine's trash directory, and return the disk's space.
 
         When space is short, this comes before any of a user's data is discarded.
         """
@@ -121,10 +131,11 @@ class KeptFileReactor:
         return await self._files.disk()
 
     async def discard_files(self, discards: Sequence[DiscardKept]) -> None:
-        """Discard the files of records to free space, and return when it is free. Raises DriverError.
+        """Free disk space by deleting files that were kept for `docker undo`, and return when they are gone.
 
-        If the log has no room, the files are deleted first. A restore checks that they exist, so a crash in between
-        does no harm.
+        `discards` names the undo records to give up. Normally that is written to the event log first. If the disk is
+        too full for that, the files are deleted first. A crash in between does no harm, because `docker undo` checks
+        that the files exist. Raises DriverError.
         """
         store = self._store
         check = store.claims.guard_records(Deleter.UNDO_SPACE, [discard.kept_id for discard in discards])
@@ -234,7 +245,7 @@ class KeptFileReactor:
 
 
 def is_being_removed(store: StateStore, record: KeptState) -> bool:
-    """Return whether the reactors are still removing the record's object."""
+    """Return whether the container, volume, network or image of an undo record is still being removed."""
     removed = record.removed
     views = store.views
     if removed.container is not None:
@@ -250,7 +261,11 @@ def is_being_removed(store: StateStore, record: KeptState) -> bool:
 
 
 async def wait_until_discarded(store: StateStore, record: KeptState) -> None:
-    """Wait until the discard of a record is complete. Raises StuckError, also for the removal that must end first."""
+    """Wait until the files of a discarded undo record have been deleted.
+
+    If the record's object, such as a container, is still being removed, this first waits for that. Raises StuckError if
+    either step is stuck.
+    """
     if is_being_removed(store, record):
         decider = _DECIDERS[record.removed.kind]
         await store.pump.outcome(decider, record.removed.key, lambda _: not is_being_removed(store, record))

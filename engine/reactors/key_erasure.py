@@ -1,8 +1,9 @@
-"""Erases the keys of removed containers, volumes and networks, which makes their values in the log unreadable.
+"""Erases the encryption keys of removed containers, volumes and networks.
 
-Nothing waits for an erasure, and each needs a synced write of the key store, so they are collected for a second. If a
-crash prevents one, the next start finds it: a key without an owner. The key of an object that `docker undo` can
-restore is erased later, by kept_files.py.
+This makes their encrypted values in the event log, such as environment variables, unreadable. Each erasure needs an
+fsync of the key store and nothing waits for it, so erasures are batched for a second. After a crash, the next engine
+erases all keys whose objects no longer exist. If `docker undo` can restore an object, kept_files.py erases its key
+later.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ BATCH_S = 1.0
 
 
 class KeyReactor:
-    """Follows removals in the log, and erases the keys of the removed objects."""
+    """Erases the encryption key of each container, volume or network after the event log records its removal."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -45,7 +46,7 @@ class KeyReactor:
         self._network_owners: dict[str, str] = {}
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
+        """Erase unused encryption keys that the previous engine left, then those of objects removed after `after`."""
         self._volume_owners = {state.name: state.secrets.owner for state in self._store.views.volumes if state.secrets}
         self._network_owners = {
             state.network_id: owner for state in self._store.views.networks if (owner := _key_owner(state))
@@ -110,7 +111,10 @@ class KeyReactor:
 
 
 def keys_in_use(views: Views) -> set[str]:
-    """Return the owners of the keys that containers, volumes and networks need, now or to be restored."""
+    """Return the owner names, such as `container:ID`, of all encryption keys that must not be erased.
+
+    These keys belong to existing containers, volumes and networks, or to removed ones that `docker undo` can restore.
+    """
     owners = {f"container:{state.container_id}" for state in views.containers}
     owners.update(state.secrets.owner for state in views.volumes if state.secrets)
     owners.update(map(_key_owner, views.networks))

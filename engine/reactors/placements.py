@@ -42,7 +42,7 @@ def paths_of_volume(name: str) -> tuple[str, str, str]:
 
 
 def folders_of_kept(records: Sequence[KeptState]) -> list[str]:
-    """Return the folders with the files of removed containers and volumes."""
+    """Return the folders of the data root that contain the files which these `docker undo` records would restore."""
     folders: list[str] = []
     if any(record.removed.container is not None for record in records):
         folders += CONTAINER_FOLDERS
@@ -52,7 +52,11 @@ def folders_of_kept(records: Sequence[KeptState]) -> list[str]:
 
 
 class Placements:
-    """Compares the mounts and links in the data root with the log. It is also the `Inspector` of missing disks."""
+    """Detects missing disks below the engine's data root.
+
+    The event log records which folders are mount points or symbolic links. If such a folder is no longer one, its disk
+    counts as missing. This class also implements `Inspector`, so that `ishmaeld doctor` reports these disks.
+    """
 
     def __init__(self, store: StateStore, disks: Disks, data_root: str) -> None:
         self._store = store
@@ -64,7 +68,10 @@ class Placements:
         return self._store.log.newest(DISK, HOST).placements
 
     async def observe(self, volumes: Iterable[VolumeState]) -> None:
-        """Record new mounts and links among the data root's folders and those of some volumes. Raises DriverError."""
+        """Record which folders have newly become mount points or symbolic links, to detect a missing disk later.
+
+        This examines the standard folders of the data root, and the folders of `volumes`. Raises DriverError.
+        """
         owners: dict[str, VolumeState | None] = dict.fromkeys(map(str, DataFolder))
         for volume in volumes:
             _, folder, data = paths_of_volume(volume.name)
@@ -82,7 +89,7 @@ class Placements:
             await log_failure(partial(self._store.report, NAME, NAME, *changes), "cannot record a mount or link")
 
     async def observe_all(self) -> None:
-        """Like `observe` for all volumes, but an error is only logged."""
+        """Record new mount points and symbolic links in the data root and all volumes. Errors are only logged."""
         await log_failure(partial(self.observe, self._store.views.volumes), "cannot look for mounts and links")
 
     def _is_new(self, path: str, present: Placement) -> bool:
@@ -96,7 +103,9 @@ class Placements:
         return newest.status is not VolumeStatus.READY or newest.created_at != volume.created_at
 
     def moved(self, folder: str, target: str | None) -> list[RecordPlacement]:
-        """Return the commands for the transaction which reports that a volume's folder has moved, or is deleted.
+        """Return the commands that update the recorded mounts and links when a volume's folder is moved or deleted.
+
+        Commit them in the transaction that records the move or the deletion.
 
         Args:
             folder: `volumes/NAME`, or `kept/ID` for a removed volume.
@@ -111,12 +120,15 @@ class Placements:
         return commands
 
     def is_elsewhere(self, name: str) -> bool:
-        """Return whether the log knows a volume as a mount or a link."""
+        """Return whether a volume's folder or data directory is recorded as a mount point or symbolic link."""
         _, folder, data = paths_of_volume(name)
         return folder in self._recorded or data in self._recorded
 
     async def missing(self, paths: Iterable[str]) -> dict[str, Placement]:
-        """Return those of the paths whose disks are missing, with what the log expects. Raises DriverError."""
+        """Return the paths whose disks are missing, each with the mount or symbolic link that was recorded for it.
+
+        The paths are relative to the data root. Raises DriverError.
+        """
         self._disks.check_root()
         recorded = self._recorded
         expected = {path: recorded[path] for path in paths if path in recorded}
@@ -124,11 +136,12 @@ class Placements:
         return {path: placement for path, placement in expected.items() if placement.is_lost(present.get(path))}
 
     async def require(self, paths: Iterable[str]) -> None:
-        """Check that the paths, and the data root itself, are on their disks.
+        """Check that no disk is missing for the data root or for these paths, which are relative to it.
 
         Raises:
-            MissingDiskError: One is not. The error is retriable, because disks can be late.
-            DriverError: One cannot be examined.
+            MissingDiskError: A recorded mount or link is gone. The error is retriable, because a disk may be mounted
+                late.
+            DriverError: A path cannot be examined.
         """
         for path, placement in (await self.missing(paths)).items():
             condition = self._condition(path, placement)
@@ -136,7 +149,7 @@ class Placements:
             raise MissingDiskError("use a disk", message, kind=ErrorKind.CONFLICT, retriable=True)
 
     async def require_data(self, state: ContainerState, sources: Iterable[Data]) -> None:
-        """Like `require`, for a container's volumes, and for the sources of its mounts that are in the data root."""
+        """Raise MissingDiskError if a container's volume, or a bind source in the data root, is on a missing disk."""
         paths = [path for name in volume_names(state.mounts) for path in paths_of_volume(name)]
         for source in sources:
             paths += (path for path in self._recorded if is_within(source, Folder(f"{self._data_root}/{path}")))
@@ -151,14 +164,20 @@ class Placements:
         return [volume.name for name in names if (volume := views.volumes.get(name))]
 
     async def check_no_mounts(self, path: str, own_mount: str = "") -> None:
-        """Raise DriverError if something is mounted in a tree, other than at and below `own_mount`."""
+        """Raise DriverError if a file system is mounted at or below `path`, which is relative to the data root.
+
+        Mounts at or below `own_mount` are ignored. That is where the engine itself mounts a volume.
+        """
         for mount_point in await self._disks.mounts_in(path):
             if not f"{mount_point}/".startswith(f"{own_mount}/"):
                 message = f"a file system is mounted at {self._data_root}/{mount_point}: unmount it first"
                 raise DriverError("remove", message, kind=ErrorKind.CONFLICT)
 
     def root_conditions(self) -> list[Condition]:
-        """Return the condition of a data root whose path leads elsewhere now, if that is so."""
+        """Return a problem report if the data root's path no longer leads to the directory that the engine opened.
+
+        That happens, for example, if its disk was unmounted. Otherwise the list is empty.
+        """
         try:
             self._disks.check_root()
         except MissingDiskError as error:
@@ -172,7 +191,7 @@ class Placements:
         return []
 
     async def probe(self) -> list[Condition]:
-        """Record new mounts and links, and return a condition for each missing disk."""
+        """Record new mount points and links in the data root, and return a problem report for each missing disk."""
         try:
             await self.observe(self._store.views.volumes)
             missing = await self._all_missing()
@@ -202,7 +221,7 @@ class Placements:
         )
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
-        """See `Inspector`."""
+        """Return a difference for each recorded mount point or link in the data root whose disk is missing."""
         try:
             missing = await self._all_missing()
         except MissingDiskError:
@@ -221,6 +240,6 @@ class Placements:
         ]
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
-        """Accept that a disk is gone."""
+        """Forget the recorded mount point or link of a missing disk, so that the engine goes on without that disk."""
         path = difference.subject.removeprefix(f"{self._data_root}/")
         await self._store.report(NAME, "drift", RecordPlacement(path=path, placement=None))

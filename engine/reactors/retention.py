@@ -43,20 +43,25 @@ class RetentionPolicy:
         return await self._files.poll_disk(DataFolder.VOLUMES)
 
     async def max_bytes(self) -> int:
-        """Return how much space the kept files on the disk of the volumes may take. Raises DriverError."""
+        """Return how many bytes the files kept for `docker undo` may use on the volumes' disk. Raises DriverError."""
         return limit_bytes(self.config.max_size, (await self.disk_of_volumes()).total)
 
     async def has_room_after_pulls(self, kind: ObjectKind, pulled_bytes: int) -> bool:
-        """Return whether undo could still keep files of this kind after pulls of `pulled_bytes`. Raises DriverError."""
+        """Return whether, after pulling `pulled_bytes` of images, enough space is free to keep files for `docker undo`.
+
+        `kind` is the kind of object to keep, such as a volume. The result is always True if its files are on another
+        file system than the image layers. Raises DriverError.
+        """
         disk = await self._files.poll_disk(limits.FOLDERS[kind])
         if disk.file_system != (await self._files.poll_disk(DataFolder.LAYERS)).file_system:
             return True
         return disk.free - pulled_bytes >= limit_bytes(self.min_free, disk.total)
 
     async def terms_for(self, cause: Cause, removed: ObjectKey | None = None) -> keeping.Terms | None:
-        """Return the terms for one object; None if undo is turned off, or if an orchestrator removes it.
+        """Return the terms under which a removed object is kept for `docker undo`, such as the expiry time.
 
-        An object that the target of a rollback needs is kept in any case.
+        Return None if undo is turned off, or if an orchestrator such as the kubelet removes the object. But an object
+        that is needed to roll back a project's last upgrade is always kept, even if space is short.
         """
         terms = None
         if self.config.enabled and program_of(cause.actor) not in keeping.ORCHESTRATORS:
@@ -72,7 +77,7 @@ class RetentionPolicy:
         return terms
 
     def unconditional_terms(self, cause: Cause) -> keeping.Terms:
-        """Return terms under which an object is kept whatever the free space."""
+        """Return terms that keep a removed object for `docker undo` for the configured time, even if space is short."""
         now_ns = self._store.clock.now_ns()
         return keeping.Terms(
             kept_id=KeptID(self._store.entropy.hex_id()),
@@ -82,7 +87,11 @@ class RetentionPolicy:
         )
 
     async def note_removal(self, kind: ObjectKind, name: str, cause: Cause, reason: str = "") -> None:
-        """List a removed object as not kept, by default because of its kind. A failure does not fail that removal."""
+        """Add an object to the list of removals in `docker undo`, marked as one that cannot be restored.
+
+        `reason` explains why. By default it says that objects of this kind are not kept. An error in writing the entry
+        is ignored, so that the removal itself does not fail.
+        """
         terms = await self.terms_for(cause)
         commands = keeping.only_listed(terms, kind, name[:NAME_LENGTH_MAX], reason or f"{kind.value}s are not kept")
         with suppress(DriverError):

@@ -1,1 +1,1 @@
-"""The life cycle of containers: from intents in the log to processes, and from exits to events."""
+"""Starts, stops, pauses and removes containers as the event log requests, and records their exits as events."""

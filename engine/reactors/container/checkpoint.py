@@ -13,7 +13,10 @@ from engine.reactors.container import plan as effects
 
 
 class CheckpointHandler:
-    """Performs the `SaveCheckpoint` effect, and removes checkpoints. There is a driver only in experimental mode."""
+    """Saves and removes checkpoints of containers (`docker checkpoint`).
+
+    Checkpoints are an experimental feature. Outside experimental mode `driver` is None, and the operations fail.
+    """
 
     def __init__(self, store: StateStore, driver: Checkpoints | None) -> None:
         self._store = store

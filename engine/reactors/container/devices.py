@@ -51,7 +51,11 @@ class ContainerDevices:
         await self.edits(state.host.device_requests or ())
 
     async def edits(self, requests: Sequence[DeviceRequest]) -> cdi.Edits:
-        """Return the edits for GPUs and CDI devices. The host is read at each start, because a boot changes it."""
+        """Return what must be added to a container's OCI spec for its device requests, such as `--gpus`.
+
+        The result has the form of Container Device Interface (CDI) edits. The host's CDI files are read at every call,
+        because they may change with a reboot.
+        """
         if not requests:
             return cdi.Edits()
         specifications, _ = await self._devices.specifications(self._cdi_spec_dirs)

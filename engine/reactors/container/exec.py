@@ -1,7 +1,7 @@
-"""Execs: starting additional processes in running containers, and removing old execs.
+"""Runs additional processes in running containers (`docker exec`), and removes the records of old ones.
 
-If a crash interrupted the start of an exec, recovery reports it as ended with 137: the client that waited for it is
-gone, and running a command twice is worse than not running it.
+If an engine crash interrupts the start of an exec, the next engine reports exit code 137 and does not try again. The
+waiting client is gone by then, and running a command twice is worse than not running it.
 """
 
 from __future__ import annotations
@@ -43,14 +43,18 @@ milliseconds. Only for execs with an attached client, which does not wait for th
 
 
 class ExecSecret(msgspec.Struct, frozen=True, kw_only=True):
-    """The encrypted data of an exec (JSON)."""
+    """The command line and environment of an exec. They may contain passwords, so they are stored as encrypted JSON."""
 
     cmd: tuple[str, ...]
     env: tuple[str, ...] = ()
 
 
 def overdue(execs: Iterable[ExecState], containers: Container[ContainerID], now_ns: int) -> list[ExecID]:
-    """Return the execs to remove: those that ended long ago, and those of removed containers that do not run."""
+    """Return the ids of the execs whose records should be removed.
+
+    These are execs that ended at least `KEPT_NS` ago. An exec that is neither starting nor running is also returned if
+    its container is not in `containers`.
+    """
     horizon = now_ns - KEPT_NS
     return [
         state.exec_id
@@ -61,7 +65,10 @@ def overdue(execs: Iterable[ExecState], containers: Container[ContainerID], now_
 
 
 def end_of_exec(store: StateStore, report: ReportExecExited, container_id: str) -> tuple[Command, ...]:
-    """Return the commands for an exec's end. After the removal of its container, the exec is removed, too."""
+    """Return the commands that record the end of an exec.
+
+    If the container has already been removed, they also remove the exec's record.
+    """
     if store.views.containers.get(container_id) is not None:
         return (report,)
     return (report, RemoveExec(exec_id=report.exec_id))

@@ -1,7 +1,7 @@
-"""Records the exits of containers and execs, and releases what they held.
+"""Records the exits of containers and execs in the event log, and releases their addresses and ports.
 
-Exits come from the supervisor's journal. The supervisor deletes one only after it is in the log, so no crash can lose
-it.
+The exits come from the supervisor, the separate process that is the parent of all containers. It keeps each exit in a
+journal until the engine has recorded that exit, so a crash cannot lose one.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class ExitRecorder:
         self._other_ended = other_ended
 
     async def follow_exits(self, tasks: KeyedTasks) -> None:
-        """Record every exit of the supervisor in the log, each in its own task."""
+        """Record each process exit that the supervisor reports in the event log, using one task per exit."""
         async for exited in self._runtime.exits():
             if self._store.views.containers.get(exited.container_id) is None and self._other_ended(exited):
                 continue

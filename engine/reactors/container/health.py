@@ -1,11 +1,12 @@
-"""Health checks: runs probes in running containers, and evaluates their results.
+"""Runs the health checks of running containers, and evaluates their results.
 
-A probe that changes nothing is not an event: it is kept in memory among the last five, for `inspect`. A change of the
-status or of the failing streak is reported to the log, so that the health survives a restart of the engine.
+One execution of a check is a probe. The last five results are kept in memory for `docker inspect`. Only a change of the
+health status or of the failing streak (the number of consecutive failures) is written to the event log, so that it
+survives a restart of the engine.
 
-The interval may be a millisecond, so both kinds of reports have a rate limit. Beyond it, the streak is counted in
-memory and reported later, and a change of the status waits, and with it the next probe. A container may stay unhealthy
-for a year, so its streak is then reported only when it has doubled.
+A check may run every millisecond, so these writes have a rate limit. Above the limit, a new streak is kept in memory
+and written later, and a new status delays the next probe until it can be written. A container may stay unhealthy for a
+year, so a long streak is written only each time it has doubled.
 
 Source: moby daemon/health.go.
 """
@@ -62,7 +63,7 @@ STATUS_REPORT_S, STREAK_REPORT_S = 5.0, 10.0
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
-    """A health configuration with its defaults, in seconds."""
+    """The timing of a health check in seconds, and its number of retries, with Docker's defaults filled in."""
 
     interval_s: float
     timeout_s: float
@@ -156,9 +157,9 @@ def probe_command(state: ContainerState) -> tuple[str, ...]:
 
 
 def judge(health: Health, result: HealthResult, *, in_start_period: bool, retries: int) -> tuple[HealthStatus, int]:
-    """Return the status and the failing streak after a result.
+    """Return a container's new health status and its number of consecutive failures after one health check.
 
-    A failure in the start period does not count, and a success ends that period.
+    During the start period (`--health-start-period`), failures do not count until the first success.
     """
     if result.exit_code == 0:
         return HealthStatus.HEALTHY, 0
@@ -189,17 +190,20 @@ class HealthReactor:
         self._histories: dict[ContainerID, _ProbeHistory] = {}
 
     def recent(self, state: ContainerState) -> Health:
-        """Return the health of the current run, with the results and the streak that are not in the log."""
+        """Return a container's current health, including check results and failure counts that are only in memory."""
         history = self._histories.get(state.container_id)
         return state.health if history is None else history.current(state.health)
 
     async def record_streaks(self) -> None:
-        """Record the streaks that are only in memory, before the engine stops."""
+        """Write each container's count of consecutive failed health checks to the event log before the engine stops."""
         for container_id in list(self._histories):
             await log_failure(partial(self.record_streak, container_id), f"cannot record the health of {container_id}")
 
     async def record_streak(self, container_id: ContainerID) -> None:
-        """Record a container's streak with its latest probe, unless the log has it. Raises DriverError."""
+        """Write a container's count of consecutive failed health checks, and its latest result, to the event log.
+
+        Nothing is written if the recorded count is up to date. Raises DriverError.
+        """
         state = self._store.container(container_id)
         health = self.recent(state)
         if health.failing_streak == state.health.failing_streak:

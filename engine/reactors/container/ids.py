@@ -1,6 +1,8 @@
-"""The user and group ids of a container: its own id range, and the mappings of its `idmap` binds.
+"""Sets up the user and group id mappings of a container.
 
-For a container with neither, these functions read no file and no state. See docs/guides/ids.md.
+There are two kinds. A container can have a private range of host ids for its user namespace. A bind mount with the
+`idmap` option maps the owner of its source to the container's user. For a container that uses neither, these functions
+read no file and no state. See docs/guides/ids.md.
 """
 
 from __future__ import annotations
@@ -29,17 +31,23 @@ from engine.reactors.settings import LiveSettings
 
 
 def first_lease(settings: LiveSettings, command: CreateContainer) -> tuple[LeaseIdRange, ...]:
-    """Return the lease that belongs to the transaction of a new container, if it needs one."""
+    """Return the command that reserves a private range of host uids and gids for a new container.
+
+    The caller commits it together with the container's creation. The result is empty if the container does not ask for
+    such a range.
+    """
     if not has_own_range(command.host):
         return ()
     return (LeaseIdRange(container_id=command.container_id, pool=_pool(settings)),)
 
 
 def check_volumes(store: StateStore, command: CreateContainer, drivers: Mapping[str, VolumeDriver]) -> None:
-    """Check the volumes of a new container, before they are filled with the files of its image.
+    """Check that a new container with a private range of host uids can use its volumes.
+
+    Call this before the image's files are copied into the volumes. Other containers always pass.
 
     Raises:
-        Rejected: It has a range of its own, and cannot use one of them.
+        Rejected: One of the volumes cannot be used with a private id range.
     """
     for new in volumes_of(command, drivers) if has_own_range(command.host) else ():
         if (volume := store.views.volumes.get(new.name)) is not None:
@@ -51,9 +59,10 @@ def check_volumes(store: StateStore, command: CreateContainer, drivers: Mapping[
 async def prepare_start(
     store: StateStore, settings: LiveSettings, state: ContainerState, external_runtime: str, correlation: str
 ) -> None:
-    """Check that a starting container's mappings can be enforced, and that it holds a range if it needs one.
+    """Check that a starting container's uid and gid mappings can be applied, and reserve host ids if necessary.
 
-    It gets a new range if it was restored by an undo, or if /etc/subuid no longer has its range.
+    A container that asks for a private id range normally has one since its creation. It gets a new range here if
+    `docker undo` has restored the container, or if /etc/subuid no longer contains the old range.
 
     Raises:
         Rejected: A mapping cannot be enforced, or no range is free.
@@ -99,7 +108,10 @@ def add_to_spec(
     generated_files: Collection[str],
     binds: Iterable[tuple[MountPoint, id_mappings.BindIds]],
 ) -> None:
-    """Add a container's own range and the mappings of its `idmap` binds to its spec.
+    """Add a container's uid and gid mappings to its OCI spec.
+
+    These are the user namespace, if the container has a private id range, and a mapping for each bind mount with the
+    `idmap` option.
 
     Raises:
         Rejected: The container's user cannot be mapped.
@@ -113,7 +125,11 @@ def add_to_spec(
 
 
 async def abort_own_fuse_connections(store: StateStore, runtime: Runtime, state: ContainerState) -> None:
-    """Free the processes that wait for a FUSE mount of a killed or ended container with a range of its own."""
+    """Abort the FUSE connections of a container that was killed or has exited.
+
+    A process that waits for a FUSE server can survive SIGKILL, and the abort lets it end. The connections are
+    recognised by the container's private uid range, so nothing is done for a container without one.
+    """
     if not has_own_range(state.host):
         return
     if (first_id := store.log.state(ID_RANGES, STREAM_KEY).held.get(state.container_id)) is not None:

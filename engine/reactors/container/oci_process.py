@@ -1,7 +1,7 @@
-"""The OCI spec of a process, be it a container's, an exec's or a build step's.
+"""Prepares the OCI runtime spec for a container, an exec or a build step.
 
-This module looks up what a spec needs of the host (user, devices, namespaces of others) and decrypts the environment.
-Pure functions build the spec itself (engine/formats/oci).
+This module gathers the inputs: it looks up the user, the devices and any namespaces shared with other containers, and
+it decrypts the environment. Pure functions in engine/formats/oci then build the spec.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ from engine.reactors.container.networking.legacy_links import LegacyLinks
 
 
 class Sandboxing(msgspec.Struct, frozen=True, kw_only=True):
-    """The network namespace of a process.
+    """Selects the network namespace of a process: a new one, another container's, or the host's.
 
     Attributes:
-        netns_fd: A new namespace; -1 if there is none.
-        path: Otherwise the namespace of another container, under /proc.
-        host: Otherwise the host's namespace.
+        netns_fd: The file descriptor of a new namespace; -1 if an existing one is used.
+        path: The path under /proc of another container's namespace, if that is used.
+        host: Whether the host's namespace is used.
     """
 
     netns_fd: int
@@ -61,8 +61,8 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
         owner_id: The id of the container or build step.
         env: The environment, decrypted.
         files: The host paths of generated files, by their path in the container.
-        shared: Namespaces of others to join.
-        edits: What its device requests add besides `devices`.
+        shared: The namespaces of the host or of other containers that the process joins.
+        edits: Further additions to the spec, such as mounts and variables, for device requests like `--gpus`.
     """
 
     owner_id: str
@@ -198,7 +198,9 @@ class ProcessSpecs:
             await self._paths.relabel(path, label)
 
     def namespace_owner(self, state: ContainerState, kind: Kind) -> ContainerState | None:
-        """Return the container whose namespace of this kind is shared, if any.
+        """Return the container whose network, PID or IPC namespace this container joins; None if it joins none.
+
+        For example, with `--pid container:db`, the owner of the PID namespace is `db`.
 
         Raises:
             Rejected: That container is missing, does not run, or does not share the namespace.
@@ -211,12 +213,19 @@ class ProcessSpecs:
         return owner
 
     def namespace_owners(self, state: ContainerState) -> dict[int, str]:
-        """Return the ids of the containers whose namespaces are shared, by pid. Raises like `namespace_owner`."""
+        """Return the containers whose network, PID or IPC namespaces this container joins, as a map from pid to id.
+
+        Raises Rejected if one of them is missing, does not run, or does not share its namespace.
+        """
         owners = (self.namespace_owner(state, kind) for kind in (Kind.NETWORK, Kind.PID, Kind.IPC))
         return {owner.pid: owner.container_id for owner in owners if owner is not None}
 
     def id_map(self, state: ContainerState) -> IdMap | None:
-        """Return the mapping of a container's user namespace: its own, that of userns-remap, or None."""
+        """Return the uid and gid mapping of a container's user namespace; None if it has no such namespace.
+
+        The mapping is the container's private id range if it has one, and otherwise the engine-wide `userns-remap`
+        range.
+        """
         if has_own_range(state.host):
             return own_range(self._store.log.state(ID_RANGES, STREAM_KEY).held.get(state.container_id, NO_RANGE))
         return self._traits.id_map if is_remapped(state.host, self._traits) else None

@@ -28,9 +28,10 @@ class PauseHandler:
         self._in_progress: dict[str, trio.Event] = {}
 
     async def wait_until_idle(self, container_id: str) -> None:
-        """Wait until no freeze or thaw of the container is in progress.
+        """Wait until no pause or unpause of the container is in progress.
 
-        One that was meant for an ended run must not affect the next run, because both use the same cgroup.
+        A start calls this first. A restarted container reuses its cgroup, so a late pause could otherwise freeze the
+        new process.
         """
         while (finished := self._in_progress.get(container_id)) is not None:
             await finished.wait()

@@ -1,8 +1,8 @@
-"""Computes the effects that a container's state requires. Pure.
+"""Computes the actions (effects) that a container's state calls for, such as starting or killing it. Pure.
 
-The plan depends on the state, not on the event that led to it. The same function therefore serves a running engine
-(after every event of the container) and a starting one (for every container). Effects contain the key of their intent;
-the reactor runs each key at most once at a time.
+The plan depends only on the state, not on the event that led to it. So the engine uses the same function after each
+event and, when it starts, for every container. An effect's fields identify the request behind it, and the reactor never
+runs two equal effects at the same time.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from engine.aggregates.values.ids import ContainerID
 
 
 class Effect(msgspec.Struct, frozen=True, kw_only=True):
-    """A required change. Equal effects are the same effect."""
+    """An action that the container reactor must perform on a container, such as `Start` or `Kill`.
+
+    Effects are compared by value. While one is in progress, an equal one is not started.
+    """
 
     container_id: ContainerID
 
@@ -26,7 +29,7 @@ class CopyUp(Effect, frozen=True, kw_only=True):
 
 
 class Start(Effect, frozen=True, kw_only=True):
-    """Start the process of this run."""
+    """Start the container's process. `run` counts the starts of this container."""
 
     run: int
 
@@ -59,14 +62,14 @@ class Thaw(Effect, frozen=True, kw_only=True):
 
 
 class Update(Effect, frozen=True, kw_only=True):
-    """Apply the limits of the update with this number."""
+    """Apply the changes of a `docker update` to a running container. `number` counts the container's updates."""
 
     run: int
     number: int
 
 
 class SaveCheckpoint(Effect, frozen=True, kw_only=True):
-    """Make a checkpoint. It needs an outcome also if the container has ended."""
+    """Save a checkpoint of the container. A result must be reported even if the container has exited meanwhile."""
 
     run: int
     checkpoint: Checkpoint
@@ -92,7 +95,7 @@ class LeaveNetwork(Effect, frozen=True, kw_only=True):
 
 
 class Remove(Effect, frozen=True, kw_only=True):
-    """Delete the remains of a stopped container."""
+    """Delete the files of a stopped container, and complete its removal."""
 
 
 class Restart(Effect, frozen=True, kw_only=True):
@@ -103,7 +106,10 @@ class Restart(Effect, frozen=True, kw_only=True):
 
 
 def plan(state: ContainerState) -> tuple[Effect, ...]:
-    """Return all effects for which the state waits. Every state has a plan; most plans are empty."""
+    """Return the actions that a container's state calls for, such as `Start` for a container that is starting.
+
+    For most states, the result is empty.
+    """
     container_id = state.container_id
     effects: list[Effect] = []
     if state.filling:

@@ -1,8 +1,8 @@
-"""Requests the starts that restart policies ask for: after an exit, after a failed start, and when the engine starts.
+"""Starts containers by their restart policies: after an exit, after a failed start, and when the engine starts.
 
-A start waits for its delay, and then for its dependencies (planning/container/start_order.py). The container is
-RESTARTING meanwhile, so the next engine continues after a crash. It gives the dependencies their full time again,
-because the host may have been down.
+Such a start waits for the restart delay, and then for the containers it depends on (planning/container/start_order.py).
+Meanwhile the recorded status is RESTARTING, so the next engine continues after a crash. The timeout for dependencies
+then begins again, because the host may have been down.
 """
 
 from __future__ import annotations

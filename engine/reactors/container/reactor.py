@@ -1,10 +1,11 @@
-"""The container reactor: follows the state of every container, and executes the required effects.
+"""The container reactor watches the state of every container, and performs the actions that it calls for.
 
-Owns: passing effects (plan.py) to the modules that execute them, and following exits.
+After each event of a container, plan.py computes the necessary actions (effects), and this module passes them to their
+handlers. Effects already in progress continue. The reactor also starts the tasks that record exits.
 
-After each event of a container, its plan is computed again; effects in progress continue. Two actions depend on events
-instead of states. Signals that do not end the container are sent when their event is seen, and lost after a crash. The
-ports of a removed link are closed when its event is seen; after a crash, adopting the container closes them.
+Two actions are triggered by an event instead of a state. A signal that does not end the container, such as SIGHUP, is
+sent when its event is seen, and is lost in a crash. The ports of a removed `--link` are closed when its event is seen,
+or after a crash when the next engine takes over the container.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ SURVIVORS_S = 12.0
 
 
 class EffectHandlers(msgspec.Struct, frozen=True, kw_only=True):
-    """The parts that perform the effects of plan.py."""
+    """The handlers that carry out actions on containers: one to start them, one to stop them, and so on."""
 
     copy_up: CopyUpHandler
     start: StartHandler
@@ -59,7 +60,10 @@ class EffectHandlers(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ContainerReactor:
-    """Passes the effects that containers require to their handlers. It runs after reconciliation."""
+    """Watches container states, and calls the handler for each action that is due, such as a start or a kill.
+
+    It runs after the engine's start-up recovery has finished.
+    """
 
     def __init__(
         self,
@@ -80,7 +84,7 @@ class ContainerReactor:
         """Set when the starts that restart policies ask for at the engine's start have their outcomes."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Execute the effects that all states require now, then follow the log from `after`."""
+        """Perform the pending actions of all containers, then handle their events after log position `after`."""
         due = (state for state in self._store.views.containers if state.shut_down or is_due_at_boot(state))
         self._handlers.policy_starts.expect((*due, *self._survivors))
         async with trio.open_nursery() as nursery:

@@ -21,7 +21,10 @@ NAME_WAIT_S = 10.0
 
 
 class RemovalDelay:
-    """The reactor calls `wait` before a removal and `forget` after it; the API calls the other methods."""
+    """Delays the removal of an exited `--rm` container by a second, so that clients can still read its logs.
+
+    The container reactor calls `wait` before a removal and `forget` after it. The API calls the other methods.
+    """
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -48,7 +51,10 @@ class RemovalDelay:
             self._event(container_id).set()
 
     async def release_name(self, name: str) -> None:
-        """If the container with this name is removing itself, complete that now."""
+        """Free a container name if an exited `--rm` container still has it, by removing that container without delay.
+
+        This waits for the removal, but at most `NAME_WAIT_S` seconds.
+        """
         state = self._store.views.containers.named(name)
         if state is not None and state.removes_itself:
             self.skip(state.container_id)

@@ -47,7 +47,10 @@ class RemoveHandler:
         self._retention = retention
 
     async def remove(self, effect: effects.Remove, correlation: str) -> None:
-        """Discard the container's files unless kept, report the removal, and release what it held. Idempotent."""
+        """Delete a container's files, record its removal, and release its name and other resources. Idempotent.
+
+        The files stay on disk if the container is kept for `docker undo`.
+        """
         await self._delay.wait(self._store.container(effect.container_id))
         state = self._store.container(effect.container_id)
         if self._store.views.kept.of_container(effect.container_id) is None:

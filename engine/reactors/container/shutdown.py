@@ -1,4 +1,8 @@
-"""Stops containers with the engine if live-restore is turned off, the host goes down, or the supervisor is replaced."""
+"""Stops all containers when the engine shuts down and cannot leave them running.
+
+That is the case if live-restore is off, if the host shuts down, or if the supervisor (the parent process of all
+containers) is replaced.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +96,11 @@ async def _retry_while_full(request: Callable[[], Awaitable[bool]]) -> bool:
 async def request_shutdown_stop(
     store: StateStore, state: ContainerState, default_s: int, cause: Cause, after: tuple[str, ...] = ()
 ) -> bool:
-    """Begin a stop after which the restart policy still applies. Return False if the container does not need it."""
+    """Request that a container stops because the engine shuts down.
+
+    Unlike after `docker stop`, the container's restart policy still applies at the next start of the engine. Return
+    False if the request is refused, for example because the container is not running.
+    """
     resumes = store.log.state(DAEMON, store.engine_id).is_replacing_supervisor and is_resumable(state)
     try:
         await request_stop(

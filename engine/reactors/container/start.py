@@ -1,9 +1,11 @@
-"""Starts containers: from an intent in the log to a running process, or to a failure that leaves nothing.
+"""Carries out the container starts that the event log requests.
 
-The order of effects is storage and volumes, network namespace, files in /etc, process. If a step fails, the container
-leaves its networks, and then the failure is reported, which releases its addresses and ports. The root file system and
-volumes remain, because the next start uses them again. The process is the last effect: when it runs, only its exit
-undoes the rest. The runtime may begin the process while the networks are joined, but runs its program only afterwards.
+A start prepares storage and volumes, the network namespace, and the files in /etc, and then starts the process. The
+runtime may create the process while the networks are being connected, but runs its program only afterwards.
+
+If a step fails, the container is disconnected from its networks. Then the failure is recorded, which releases its
+addresses and ports. The root file system and volumes remain for the next start. Once the process runs, the cleanup is
+left to the handling of its exit.
 """
 
 from __future__ import annotations

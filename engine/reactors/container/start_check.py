@@ -26,10 +26,11 @@ _TOO_LONG_PAGES = 32
 async def check_start(
     store: StateStore, settings: LiveSettings, specs: ProcessSpecs, layers: RootFilesystems, runtime: Runtime
 ) -> tuple[Outcome, ...]:
-    """Start an empty container on the host's network, and return the failure, if any.
+    """Test whether this host can start containers, and return the failure, if any.
 
-    Its cgroup, namespaces, mounts and confinement are set up as usual. Its argument is too long, so that it never
-    runs: only the last step, execve(2), fails with E2BIG.
+    The test starts an empty container on the host's network, with the usual cgroup, namespaces, mounts and security
+    settings. Its command has an overlong argument on purpose, so no program ever runs. The test passes if only the last
+    step, execve(2), fails with E2BIG.
     """
     container_id = ContainerID(store.entropy.hex_id())
     with trio.CancelScope(shield=True):

@@ -26,7 +26,7 @@ class PhaseTimer:
         self._seconds: defaultdict[str, float] = defaultdict(float)
 
     def timed(self, phase: str, step: Callable[P, Awaitable[T]]) -> Callable[P, Awaitable[T]]:
-        """Return a function that runs a step, and counts its time for a phase."""
+        """Wrap the async function `step`, so that the duration of each call is added to the total for `phase`."""
 
         async def run(*args: P.args, **kwargs: P.kwargs) -> T:
             began = trio.current_time()

@@ -59,7 +59,10 @@ async def request_start(
 def start_commands(
     store: StateStore, ephemeral: EphemeralRange, state: ContainerState, command: c.StartContainer | c.RestartContainer
 ) -> tuple[Command, ...]:
-    """Return the transaction of a start. Raises Rejected(NOT_FOUND) for a missing network."""
+    """Return the commands that request a container's start and reserve its IP addresses and ports.
+
+    The caller commits them in one transaction. Raises Rejected(NOT_FOUND) for a missing network.
+    """
     return transactions.start(
         state,
         command,
@@ -78,7 +81,10 @@ async def record_refused_start(
     cause: Cause,
     start: c.StartContainer | None = None,
 ) -> None:
-    """Record a start that was refused as a failed one: its error is kept, and a container with `--rm` is removed."""
+    """Record a failed start for a container whose start request was rejected, for example for a missing network.
+
+    As after any failed start, the container's state keeps the error, and a container with `--rm` is removed.
+    """
     now_ns = store.clock.now_ns()
     start = start or c.StartContainer(container_id=container_id, at=now_ns)
     failure = c.ReportStartFailed(
@@ -104,11 +110,13 @@ async def request_stop(
     after: tuple[str, ...] = (),
     resumes: bool = False,
 ) -> None:
-    """Record a stop.
+    """Record a request to stop a container. The container reactor then sends the signal.
 
-    The default timeout applies if neither the options nor the container have one. With `shutdown`, the engine stops the
-    container for its own end, so the restart policy still applies; `after` names the dependents that it stopped first.
-    With `resumes`, the next engine starts the container also without a restart policy.
+    `default_timeout_s` applies if neither `options` nor the container has a stop timeout.
+
+    Set `shutdown` if the container is stopped because the engine shuts down. Its restart policy then still applies, and
+    `after` names the dependent containers that were stopped before it. With `resumes`, the next engine starts the
+    container even if it has no restart policy.
 
     Raises:
         Rejected: The container is not running, or the signal is invalid.

@@ -48,10 +48,11 @@ class StopHandler:
         await self._runtime.signal(recorded.key, event.signal)
 
     async def stop(self, effect: effects.Stop) -> None:
-        """Send the stop signal, and report at the deadline that the container has not ended.
+        """Send the stop signal to a container, and wait for its exit until the stop timeout expires.
 
-        As in moby, the kill that follows is a separate event and effect. A later stop with an earlier deadline is
-        another effect, and applies because it is due first. If the container is already being killed, nothing happens.
+        On a timeout, this records that the stop is overdue. As in moby, SIGKILL then follows as a separate event and
+        action. A second `docker stop` runs concurrently, so the earlier deadline wins. If the container is already
+        being killed, nothing happens.
         """
         state = self._store.container(effect.container_id)
         if state.kill_signal:

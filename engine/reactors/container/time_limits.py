@@ -34,7 +34,7 @@ class TimeLimits:
         self._settings = settings
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Time the running containers, and those that start after this position of the log, until cancelled."""
+        """Enforce the time limits of running containers, and of those started after log position `after`, forever."""
         store = self._store
         async with trio.open_nursery() as nursery:
             tasks = KeyedTasks(nursery)

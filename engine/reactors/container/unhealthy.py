@@ -1,7 +1,9 @@
-"""Restarts unhealthy containers that ask for it. planning/container/unhealthy.py decides when.
+"""Restarts unhealthy containers that are configured for that. planning/container/unhealthy.py decides when.
 
-It also records that a container has lost the network of another one, which then counts as unhealthy.
-The plan follows from the states alone, so the next engine continues a delay after a crash.
+A container with `--network container:NAME` loses its network when that other container exits. This module records the
+loss, and the container then counts as unhealthy.
+
+The time of a restart is computed from recorded states alone, so a pending restart survives a crash of the engine.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ NAME = "unhealthy"
 
 
 class UnhealthyReactor:
-    """Follows each unhealthy container that is to be restarted, until it is, or until it recovers."""
+    """Restarts unhealthy containers that are configured for that, unless they recover before the restart is due."""
 
     def __init__(self, store: StateStore, settings: LiveSettings, health: HealthReactor) -> None:
         self._store = store

@@ -30,7 +30,11 @@ class UpdateHandler:
         self._network = network
 
     async def update(self, effect: effects.Update, correlation: str) -> None:
-        """Apply all limits that an update may change, old and new, because memory and swap depend on each other."""
+        """Apply a `docker update` to a running container, and record the result.
+
+        All updatable resource limits are set, including unchanged ones, because the memory and swap limits depend on
+        each other. An update can instead replace the container's egress allow-list.
+        """
         state = self._store.container(effect.container_id)
         if state.updating is None or state.updates != effect.number:
             return

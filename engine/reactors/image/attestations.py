@@ -55,7 +55,11 @@ class AttestationPuller:
     async def pull(
         self, request: PullRequest, entries: Sequence[IndexEntry], hold: Hold, emit: progress.Emit
     ) -> list[StoredManifest]:
-        """Store and hold the attestations in these entries of an index, and return those that are complete."""
+        """Download the attestations that these entries of an image index refer to, and return their manifests.
+
+        Their blobs are added to `hold`, which protects them from garbage collection. An attestation that cannot be
+        downloaded is left out, with a progress message.
+        """
         manifests = []
         digests = list(dict.fromkeys(entry.descriptor.digest for entry in entries))
         for digest in digests[:MANIFESTS_MAX]:

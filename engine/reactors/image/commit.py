@@ -1,8 +1,9 @@
-"""`docker commit`: a container's changes become the topmost layer of a new image.
+"""Implements `docker commit`, which turns a container's changes into the top layer of a new image.
 
-The order is: intent (and pause), layer, configuration, then image, names and outcome in one transaction. Any failure in
-between is also an outcome, and thaws the container. After a crash, `recover` reports open commits as failed, and their
-stored content is discarded like that of a failed transfer.
+The commit is first recorded as begun, and the container is paused if requested. Then the layer and the image
+configuration are written. Finally, one transaction records the image, its names and the success. A failure is recorded
+too, and unpauses the container. After a crash, `recover` marks unfinished commits as failed, and their files are
+garbage-collected.
 
 Source: moby daemon/commit.go, image/image.go NewChildImage.
 """
@@ -61,7 +62,7 @@ class ImageCommitter:
         self._staging = staging
 
     async def recover(self) -> None:
-        """At the start, report interrupted commits as failed, and thaw their containers."""
+        """Mark each `docker commit` that the previous engine left unfinished as failed, and unpause its container."""
         for state in list(self._store.views.containers):
             for commit_id in state.commits:
                 failed = self._failure_report(state, commit_id, "interrupted by a restart of the engine")
@@ -201,7 +202,11 @@ def child_config(
     diff_id: DiffID,
     at: int,
 ) -> dict[str, Any]:
-    """Return the image's configuration document: the parent's system and history, and the container's configuration."""
+    """Return the configuration JSON of the image that `docker commit` creates.
+
+    The platform comes from the parent image. The parent's history and layer list are extended by this commit. `config`
+    supplies the defaults for containers, such as the command and the environment.
+    """
     created = fixed_time_of(at)
     step: dict[str, Any] = {"created": created, "created_by": " ".join(state.config.cmd or ())}
     step |= {key: value for key, value in (("author", request.author), ("comment", request.comment)) if value}

@@ -13,7 +13,10 @@ from engine.drivers.interfaces.storage import BlobStore, ImageArchives, LayerSto
 
 
 class ImageDrivers(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the content of images is kept, and where it comes from. `dockerfiles` loads its driver."""
+    """The drivers that store, unpack, verify and transfer images.
+
+    `dockerfiles` is a function that returns the Dockerfile driver, so that the driver is loaded only when needed.
+    """
 
     blobs: BlobStore
     layers: LayerStore

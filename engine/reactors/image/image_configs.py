@@ -23,13 +23,13 @@ _BYTES_PER_VALUE = 128
 
 
 class Blobs(Protocol):
-    """The necessary part of the blob store."""
+    """The one method of the blob store that `ImageConfigs` needs: reading a blob by its digest."""
 
     async def read(self, digest: Digest) -> bytes: ...
 
 
 class ImageConfigs:
-    """Parsed configurations and indexes; the most recently used ones are kept."""
+    """Reads and parses image configurations and image indexes, and caches the most recently used ones."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs

@@ -1,7 +1,8 @@
 """Creates images from archives: `docker load` and `docker import`.
 
-The archives driver converts files to blobs. Here they are held, unpacked, and appended to the log. Content that belongs
-to no image at the end is discarded, also when the load fails. Only a crash leaves complete layers for the next attempt.
+The archive driver stores the archive's files as blobs. This module unpacks the layers, and records the images in the
+event log. Blobs and layers that end up in no image are deleted, even if the load fails. Only after a crash are complete
+layers kept for the next attempt.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ Work = Callable[[Hold, Transfer], Awaitable[tuple[ImageID, ...]]]
 
 
 class ImageLoader:
-    """Loads and imports images, each as a transfer in the log."""
+    """Implements `docker load` and `docker import`, and records their beginning and result in the event log."""
 
     def __init__(
         self, store: StateStore, drivers: ImageDrivers, registrar: ImageRegistrar, holds: Holds, staging: StagingArea

@@ -1,7 +1,8 @@
-"""Enforces the image policy (docs/guides/signed-images.md).
+"""Enforces the image policy, which says which images are allowed and who must have signed them.
 
-A pull verifies a signature, and records it with the image. Every use of a local image compares those records with the
-policy in force. Nothing but a pull makes a record, so it does not matter how else an image has got its name.
+A pull verifies the image's signature, and records it with the image. Each later use of the image checks the recorded
+signatures against the current policy. Only a pull records signatures, so `docker tag` or `docker load` cannot make an
+image look signed. See docs/guides/signed-images.md.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class PolicyEnforcer:
     # -- pulls ---------------------------------------------------------------------------------------------------------
 
     async def check_pull(self, reference: Reference, cause: Cause) -> None:
-        """Refuse a rejected repository, before its registry is contacted."""
+        """Raise PolicyError if the image policy rejects all images of this repository. No registry is contacted."""
         if self.policy is not None and (rule := self.policy.rule_for(reference)).requirement == "reject":
             raise await self._recorded(_rejection(rule), reference, cause)
 
@@ -152,7 +153,7 @@ class PolicyEnforcer:
     # -- uses ----------------------------------------------------------------------------------------------------------
 
     async def check_use(self, name: str, image: ImageState) -> None:
-        """Check a local image that a client has asked for by `name`, which may also be an id."""
+        """Raise PolicyError unless the image policy allows a local image. `name` is the requested name or id."""
         policy = self.policy
         if policy is None:
             return
@@ -164,7 +165,10 @@ class PolicyEnforcer:
             await self._check_by_id(policy, image)
 
     async def allows_use(self, name: str, image: ImageState) -> bool:
-        """Return whether `check_use` passes. If not, a pull may find a signature."""
+        """Return whether the image policy allows a local image under this name.
+
+        If it does not, pulling the image again may help, because a pull verifies and records signatures.
+        """
         try:
             await self.check_use(name, image)
         except PolicyError:
@@ -189,7 +193,11 @@ class PolicyEnforcer:
             await self._check(alias_rule, plugin.name, signatures)
 
     def check_cache(self, reference: Reference) -> None:
-        """Check a build cache. Its layers take the place of steps, and nothing verifies them."""
+        """Raise PolicyError unless the image policy allows importing a build cache from this repository.
+
+        Cached layers replace the results of build steps, and their signatures are never verified. So the policy must
+        accept the repository without signatures.
+        """
         if self.policy is not None and self.policy.rule_for(reference).requirement != "accept":
             raise PolicyError(f"a build cache cannot be imported from {reference.familiar_name}")
 

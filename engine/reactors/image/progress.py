@@ -19,22 +19,25 @@ Emit = Callable[[object], Awaitable[None]]
 
 
 async def ignore_progress(_message: object) -> None:
-    """Take the messages of a transfer that no client watches."""
+    """Discard a progress message. Use this as the `emit` callback when no client is listening."""
     await trio.lowlevel.checkpoint()
 
 
 def status(text: str, identifier: str = "") -> Message:
-    """Return a separate line, `Digest: sha256:...`, or one with an id: `latest: Pulling from library/alpine`."""
+    """Return a progress message that the CLI prints as a plain line, such as `Digest: sha256:...`.
+
+    An `identifier` is printed as a prefix, as in `latest: Pulling from library/alpine`.
+    """
     return {"status": text, "id": identifier} if identifier else {"status": text}
 
 
 def update(identifier: str, action: str) -> Message:
-    """Return a new text for the line of one layer."""
+    """Return a progress message that sets the status text of one layer in the CLI, such as `Pull complete`."""
     return {"status": action, "progressDetail": {}, "id": identifier}
 
 
 def progress(identifier: str, action: str, current: int, total: int) -> Message:
-    """Return the line of one layer with a bar. `total` is 0 if it is unknown."""
+    """Return a message that draws the progress bar of one layer in the CLI. `total` is 0 if the size is unknown."""
     return {
         "status": action,
         "progressDetail": {"current": current, "total": total} if total else {"current": current},
@@ -44,7 +47,7 @@ def progress(identifier: str, action: str, current: int, total: int) -> Message:
 
 
 def aux(value: object) -> Message:
-    """Return data for programs, which the CLI passes to its caller."""
+    """Return a progress message that carries machine-readable data, such as the digest of a pushed image."""
     return {"progressDetail": {}, "aux": value}
 
 

@@ -1,8 +1,8 @@
 """Pulls images from a registry.
 
-The steps are: intent, manifest, platform, signature, configuration, layers, attestations, one transaction. Fetched
-content is held until it belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull
-has found.
+A pull records its beginning, fetches the manifest for the platform, and verifies the signature. It then downloads the
+configuration, the layers and the attestations. Finally, one transaction records the image and its names. Until then,
+the blobs and layers are protected (holds.py), so that a concurrent `docker rmi` cannot delete them.
 
 Source: moby daemon/internal/distribution/pull_v2.go.
 """
@@ -61,14 +61,14 @@ from engine.reactors.image.registrar import ImageRegistrar
 
 
 class RemoteDocuments(msgspec.Struct, frozen=True, kw_only=True):
-    """The registry's content for a reference.
+    """The manifest, and the image index if there is one, that a registry returned for an image reference.
 
     Attributes:
-        top: What the name refers to.
+        top: The document that the reference points to: an index or a manifest.
         index: The parsed `top`, if it is an index.
         remote: The manifest of the selected image.
         manifest: The parsed `remote`.
-        platform: The platform that the index states for it.
+        platform: The platform that the index states for the selected image; None without an index.
     """
 
     top: RemoteManifest
@@ -79,11 +79,17 @@ class RemoteDocuments(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def digests(self) -> tuple[Digest, Digest]:
-        """The digests of `top` and of `remote`."""
+        """The digest of the document that the reference points to, and the digest of the selected image's manifest.
+
+        The two are equal unless the reference points to an index.
+        """
         return self.top.descriptor.digest, self.remote.descriptor.digest
 
     def documents(self, attestations: Sequence[StoredManifest]) -> Documents:
-        """Return the records of the index and the manifests, once they are stored."""
+        """Return the event log's descriptions of the index, the image manifest and the attestation manifests.
+
+        Call this after their blobs have been stored.
+        """
         manifests = (self.manifest.stored_as(self.remote.descriptor), *attestations)
         indexes = () if self.index is None else (self.index.stored_as(self.top.descriptor, manifests),)
         return Documents(indexes=indexes, manifests=manifests)
@@ -102,10 +108,11 @@ class RemoteImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImagePuller:
-    """Pulls images, each as a transfer in the log.
+    """Pulls images from registries, and records the beginning and the result of each pull in the event log.
 
     Args:
-        attestations: None if pulls leave them out, as with Docker's classic store.
+        attestations: Downloads the attestations of an image. None if they are skipped, as in Docker's classic image
+            store.
     """
 
     def __init__(
@@ -160,7 +167,10 @@ class ImagePuller:
         return image_id
 
     async def look_up(self, request: PullRequest, hold: Hold, cause: Cause) -> RemoteImage:
-        """Fetch and check all of an image except its layers. `hold` keeps the configuration. Raises as `pull` does."""
+        """Fetch and check an image's manifest and configuration, without downloading its layers.
+
+        `hold` protects the configuration blob from garbage collection. The errors are the same as for `pull`.
+        """
         await self._enforcer.check_pull(request.reference, cause)
         resolved = await self._resolve(request)
         await self._enforcer.verify(request.reference, resolved.digests, request.credentials, cause)
@@ -395,7 +405,7 @@ def add_image(
     origin: str,
     parent: ImageID = ImageID(""),  # noqa: B008 - a constant of a NewType
 ) -> AddImage:
-    """Return the command for an image whose parts are all in the store."""
+    """Return the command that records a new image in the event log. Its configuration and layers must be stored."""
     return AddImage(
         image_id=ImageID(descriptor.digest),
         at=at,

@@ -50,7 +50,7 @@ class _Upload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImagePusher:
-    """Pushes images, each as a transfer in the log."""
+    """Pushes images to registries, and records the beginning and the result of each push in the event log."""
 
     def __init__(
         self,
@@ -72,15 +72,16 @@ class ImagePusher:
         self._recorded = recorded
 
     async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Selection | None = None) -> None:
-        """Push a tag, or without one every tag of the repository.
+        """Push the requested tag, or all tags of the repository if the reference has no tag.
 
-        If the push is cancelled, the registry keeps the content that it has received, without a name.
+        If the push is cancelled, the blobs that were already uploaded stay in the registry.
 
         Args:
             request: The reference, platform and credentials.
             emit: Takes progress messages. The first one precedes any error.
             cause: The cause to record with the events.
-            built: The held result of a build, which is pushed instead; by its digest if there is no tag.
+            built: The result of a build, to push instead of looking up a local tag. The caller protects it from garbage
+                collection. If the reference has no tag, it is pushed by digest.
 
         Raises:
             Rejected: There is no such image.

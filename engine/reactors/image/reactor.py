@@ -50,10 +50,12 @@ from engine.reactors.placements import Placements
 
 
 class ImageReactor:
-    """Builds the parts that work on images, and delegates to them. Call `recover`, then start `run`.
+    """The entry point for all operations on images, such as pull, push, load and removal.
+
+    It creates the object for each operation and delegates to it. Call `recover` first, and then start `run`.
 
     Args:
-        retry_step_s: See `Downloads`.
+        retry_step_s: How many seconds the delay grows with each retry of a failed download.
     """
 
     def __init__(
@@ -112,15 +114,16 @@ class ImageReactor:
         self._collector = ContentCollector(store, layers, self.holds, discarder)
 
     def configure(self, config: DaemonConfig) -> None:
-        """Change the image policy, and the limits, also for transfers in progress."""
+        """Apply a reloaded image policy and the limits for downloads and uploads, also to transfers in progress."""
         self.enforcer.policy = config.image_policy
         self.downloads.configure(parallel=config.max_concurrent_downloads, attempts=config.max_download_attempts)
         self._uploads.limiters.resize(config.max_concurrent_uploads or UNLIMITED)
 
     async def recover(self) -> int:
-        """Report interrupted transfers and commits as failed, and discard their content that has no lease.
+        """Mark the pulls, pushes, loads and commits that the previous engine left unfinished as failed.
 
-        Interrupted removals are completed by `run`.
+        Unused blobs and layers are then deleted, except those that a transfer had reserved for a retry. Unfinished
+        image removals are completed later, by `run`.
 
         Returns:
             The number of discarded blobs and layers.
@@ -136,7 +139,10 @@ class ImageReactor:
         return await self._collector.collect("a start")
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run downloads, and complete removals after position `after`, until cancelled."""
+        """Run the background tasks for downloads, image removals and garbage collection until cancelled.
+
+        `after` is the position in the event log from which new removal requests are read.
+        """
         async with trio.open_nursery() as nursery:
             await nursery.start(self.downloads.run)
             await nursery.start(self._remover.run, after)
@@ -148,19 +154,25 @@ class ImageReactor:
         return await self._collector.prune(occasion)
 
     async def borrowed_layers(self) -> Mapping[ChainID, str]:
-        """See `LayerReader.borrowed`."""
+        """Return the layers that share their files with a snapshot in the build cache, each with the snapshot's id.
+
+        The shared files stay on disk until both the layer and the snapshot are gone.
+        """
         return await self._drivers.layers.borrowed()
 
     async def collect_unused(self) -> int:
-        """Discard unused content without a lease. Return the number of blobs and layers."""
+        """Delete unused blobs and layers, and return their number. Those kept for retrying a failed pull stay."""
         return await self._collector.collect("a repair of drift")
 
     async def collect_kept(self, kept_ids: Collection[str]) -> None:
-        """Discard the content that only these records of removed images hold."""
+        """Delete the blobs and layers that are stored only so that `docker undo` can restore certain removed images.
+
+        `kept_ids` are the ids of the undo records of these images.
+        """
         await self._collector.collect("the end of a kept image", kept_ids)
 
     async def expire(self, now_ns: int) -> None:
-        """Release expired leases, and discard their content."""
+        """Delete the blobs and layers that failed transfers kept for a retry, if their time is up at `now_ns`."""
         await self._collector.expire(now_ns)
 
     @asynccontextmanager
@@ -175,7 +187,11 @@ class ImageReactor:
     async def statements(
         self, image: Resolved, predicate_types: Collection[str], *, with_bodies: bool
     ) -> list[dict[str, object]]:
-        """See `read_statements`."""
+        """Return the in-toto statements of an image's attestations, such as its SBOM or provenance.
+
+        `predicate_types` selects the kinds of statements; if it is empty, all are returned. Without `with_bodies`, only
+        their descriptors and types are returned. Raises Rejected and DriverError.
+        """
         return await read_statements(
             self._drivers.blobs, self._store.views.images, image, predicate_types, with_bodies=with_bodies
         )

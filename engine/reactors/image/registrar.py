@@ -1,4 +1,4 @@
-"""Appends images and their names. Only this module and an undo add them to the log."""
+"""Records new images and their names in the event log. Apart from `docker undo`, nothing else adds images."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ from engine.reactors.placements import Placements
 
 
 class ImageRegistrar:
-    """Adds images to the log, and sets names.
+    """Records new images, their tags and their repository digests in the event log.
 
     Attributes:
-        host: The platform that names prefer.
-        names_lock: Held from the plan to the commit of every change of a name, and every deletion of an image.
+        host: The host's platform. If a name covers images for several platforms, it selects the best match for this
+            one.
+        names_lock: Must be held while changing an image name or deleting an image, from reading the current names until
+            the change is committed.
     """
 
     def __init__(self, store: StateStore, host: Platform, placements: Placements) -> None:
@@ -76,7 +78,7 @@ class ImageRegistrar:
                 return
 
     async def tag(self, text: str, reference: Reference, cause: Cause) -> None:
-        """Let a tag refer to the same as a name, a digest or an id.
+        """Point the tag `reference` at the image that `text` identifies by name, digest or id (`docker tag`).
 
         Raises:
             Rejected: NOT_FOUND, or CONFLICT while the image is being removed.
@@ -85,13 +87,19 @@ class ImageRegistrar:
             await self._set([str(reference)], self._images.resolve(text).current_target, cause)
 
     async def add_pushed_digest(self, reference: Reference, target: Target, cause: Cause) -> None:
-        """Name a target by the digest that it has got in a repository, unless it was removed during the push."""
+        """Record the name `repository@digest` for an image or index that has just been pushed.
+
+        Nothing is recorded if the image was removed during the push.
+        """
         async with self.names_lock:
             if resolved := self._images.default_of(target):
                 await self._set([str(reference)], resolved.current_target, cause)
 
     async def add_digests(self, image_id: ImageID, names: Sequence[str], cause: Cause) -> None:
-        """Add the repository digests that an image had in Docker, unless these names exist. Raises Rejected."""
+        """Give an image that was imported from Docker the `repository@digest` names that it had there.
+
+        Names that already exist are skipped. Raises Rejected.
+        """
         references = [f"{name.repository}@{name.digest}" for name in map(parse, names) if name.digest]
         async with self.names_lock:
             free = [reference for reference in references if self._images.named(reference) is None]

@@ -18,7 +18,10 @@ _DIGEST = regexp.compile(r"sha256:[0-9a-f]{64}")
 
 
 class RegistryQueries:
-    """The calls that requests may make to a registry outside of a transfer. See `Registry` for their errors."""
+    """Read-only requests to registries, such as a login check, a search, or looking up the digest of a tag.
+
+    The methods pass on the errors of the `Registry` driver.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry

@@ -1,8 +1,8 @@
-"""Removes images, and discards content that only they used.
+"""Removes images, and deletes the blobs and layers that nothing else uses.
 
-A removal is an intent in the log (image.remove_requested), which this reactor completes, also after a crash. A layer or
-blob is in use while an image, a container, a lease or a hold refers to it. What `docker undo` can restore
-stays on the disk too.
+A removal is first requested in the event log (image.remove_requested). This module completes it, even after a crash. A
+layer or blob stays on disk while an image, a container, a running operation or a failed pull that may be retried needs
+it. It also stays while `docker undo` can restore its image.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LEASE_CHECK_INTERVAL_S = 600.0
 
 
 class ImageRemover:
-    """Completes the removals of images that the log requests. It runs after reconciliation."""
+    """Carries out the image removals that the event log requests. It runs after the engine's start-up recovery."""
 
     def __init__(self, store: StateStore, blobs: BlobStore, layers: LayerStore, holds: Holds) -> None:
         self._store = store
@@ -39,7 +39,7 @@ class ImageRemover:
         self._holds = holds
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Complete all open removals, then follow the log from `after`."""
+        """Complete all pending image removals, then carry out those requested after log position `after`."""
         images = self._store.views.images
         await follow_states(self._store, IMAGE, images.keys(), self._dispatch, after, task_status)
 
@@ -80,7 +80,10 @@ class ImageRemover:
 
 
 class ContentCollector:
-    """Discards content that nothing in the log uses: what crashes and failed transfers left, once its lease ends."""
+    """The garbage collector for image blobs and layers, such as those left by crashes and failed pulls.
+
+    The files of a failed pull are kept for a retry until its lease expires or is released.
+    """
 
     def __init__(self, store: StateStore, layers: LayerStore, holds: Holds, discarder: Discarder) -> None:
         self._store = store
@@ -89,7 +92,7 @@ class ContentCollector:
         self._discarder = discarder
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Release expired leases, and collect whenever the holds ask for it, until cancelled."""
+        """Collect unused blobs and layers on request, and when those of a failed pull expire. Run until cancelled."""
         task_status.started()
         await Bulkhead("collector of images").supervise(self._collect_forever)
 
@@ -112,7 +115,10 @@ class ContentCollector:
             await self.collect("a lease has expired")
 
     async def prune(self, occasion: str) -> int:
-        """Release all leases, and collect. The occasion is recorded for users."""
+        """Delete all unused blobs and layers, even those kept for retrying failed pulls, and return their number.
+
+        `occasion` says what triggered this, such as "a shortage of space". It is recorded in the event log.
+        """
         await self._release(f"released by {occasion}")
         return await self.collect(occasion)
 

@@ -44,10 +44,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Selector:
-    """Selects content, and holds it.
+    """Chooses the images and manifests to push or save for a name, and protects them from garbage collection.
 
     Args:
-        is_classic: Follow the contract of Docker's classic store, whose archives have no incomplete indexes.
+        is_classic: Whether to behave like Docker's classic image store. If only one image of a larger index is present,
+            without attestations, it is then saved without the index.
     """
 
     def __init__(self, images: Images, configs: ImageConfigs, host: Platform, *, is_classic: bool) -> None:
@@ -57,10 +58,14 @@ class Selector:
         self._is_classic = is_classic
 
     async def for_push(self, tag: Reference, platform: Platform | None, hold: Hold) -> Selection:
-        """Select a complete index, or else the image for the platform or for this host.
+        """Select what `docker push` sends for a tag.
+
+        With a `platform`, that is the image for this platform. Otherwise it is the tag's whole index, if all its parts
+        are stored locally. If parts are missing, it is the only local image, or the one for the host's platform.
 
         Raises:
-            Rejected: NOT_FOUND, or CONFLICT if the image is ambiguous.
+            Rejected: NOT_FOUND if the tag or platform is missing. CONFLICT if an incomplete index has several local
+                images, and none is for the host's platform.
         """
         if self._images.named(str(tag)) is None:
             raise Rejected(Reason.NOT_FOUND, f"tag does not exist: {tag.familiar}")

@@ -60,7 +60,7 @@ class _Document(msgspec.Struct, frozen=True):
 
 
 class SignatureSource:
-    """The signatures in one repository, as one user may read them."""
+    """Downloads image signatures from one repository of a registry, with one user's credentials."""
 
     def __init__(self, registry: Registry, reference: Reference, credentials: Credentials | None) -> None:
         self._registry = registry
@@ -68,7 +68,7 @@ class SignatureSource:
         self._credentials = credentials
 
     async def batches(self, digest: Digest) -> AsyncGenerator[list[UnverifiedSignature], None]:
-        """Yield the signatures of a digest, one manifest's at a time. Raises DriverError."""
+        """Yield the unverified signatures of an image digest, one list per signature manifest. Raises DriverError."""
         tag = digest.replace(":", "-")
         if batch := await self._signatures(await self._document(tag=f"{tag}.sig"), SIGNATURES_MAX):
             yield batch

@@ -14,7 +14,11 @@ from engine.reactors.image.progress import Emit
 
 @asynccontextmanager
 async def fetched(registry: Registry, url: str, emit: Emit) -> AsyncIterator[AsyncIterator[bytes]]:
-    """Yield the content of a URL once the server has responded, so that a DriverError precedes the first message."""
+    """Start downloading a URL, and yield an iterator over its bytes. Progress messages go to `emit`.
+
+    No message is sent before the server has responded. So if the request fails with DriverError, the API can still
+    answer with an HTTP error status.
+    """
     async with registry.download(url) as content:
         await emit(messages.status(f"Downloading from {url}"))
         async with progress_of("", "Importing", emit) as progress:

@@ -1,7 +1,8 @@
-"""The networks of every engine: `bridge`, `host`, `none`.
+"""Creates the networks that every engine has: `bridge`, `host` and `none`.
 
-The first start appends them like any user's network, and the same reactor creates them. Later starts find them in the
-log. If the configuration of `bridge` has changed, it is redefined, unless containers are connected to it.
+At its first start, the engine records them in the event log, and the network reactor creates them like any other
+network. If the configuration of `bridge` has changed at a later start, the network is redefined, unless containers are
+connected to it.
 """
 
 from __future__ import annotations

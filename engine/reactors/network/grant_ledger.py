@@ -1,6 +1,7 @@
-"""Keeps the ledger of grants (aggregates/network/grants.py) accurate, in a node's log or in the cluster's.
+"""Records which resources network and IPAM plugins have allocated for the engine, so that none is leaked.
 
-A grant is something that a plugin holds for the engine: a pool, an address, a network or an endpoint.
+Such a resource is called a grant. It is an address pool, an address, a network or an endpoint. The list of grants (the
+ledger, aggregates/network/grants.py) is in a node's event log or in the swarm's.
 
 A failed call to a plugin has one of three meanings. If the error is `retriable`, the request never reached the plugin.
 If the plugin refused, the request had no effect either. After any other error, and after a crash of the engine, it is
@@ -45,7 +46,7 @@ RELEASE_ATTEMPTS = 3
 
 
 class Execute(Protocol):
-    """Commits commands to the log that has the ledger."""
+    """A function that commits commands to the event log that tracks plugin resources: a node's log or the swarm's."""
 
     async def __call__(self, correlation: str, /, *commands: Command) -> object:
         """Commit one transaction. Raises DriverError."""
@@ -53,9 +54,9 @@ class Execute(Protocol):
 
 
 class GrantLedger:
-    """Records grants around the calls to plugins, and releases them.
+    """Tracks the resources (grants) that network plugins allocate, such as addresses, and releases them again.
 
-    Methods wait while the log cannot be written, and raise the DriverError of a plugin.
+    If the event log cannot be written, methods retry until it can. They raise DriverError if a plugin call fails.
     """
 
     def __init__(self, plugins: NetworkPlugins, log: EventReader, execute: Execute) -> None:
@@ -75,10 +76,10 @@ class GrantLedger:
 
     @contextlib.asynccontextmanager
     async def taking(self, network_id: str, grant: Grant) -> AsyncIterator[None]:
-        """Record a grant, then run the block, which asks the plugin for it.
+        """Record a plugin resource (a grant) in the event log, then run the block, which asks the plugin to create it.
 
-        Use this if the engine chooses the grant's id, as for a network or an endpoint. Recording it first means that a
-        crash cannot leak it. If the call certainly had no effect, the grant is recorded as released.
+        Use this if the engine chooses the resource's id, as for a network or an endpoint. Because it is recorded first,
+        a crash cannot leak it. If the plugin refuses or is never reached, the resource is recorded as released.
         """
         await self.record(network_id, grant)
         try:
@@ -90,9 +91,9 @@ class GrantLedger:
 
     @contextlib.asynccontextmanager
     async def asking(self, network_id: str, request: Grant) -> AsyncIterator[Callable[[Grant, str], None]]:
-        """Record a request, run the block that sends it to the plugin, and then record the answer.
+        """Record a request to an IPAM plugin, run the block that sends the request, and then record the answer.
 
-        Use this if the grant is known only from the plugin's answer, as for a pool or an address.
+        Use this for an address pool or an address, which is known only from the plugin's answer.
 
         Yields:
             A function that the block calls with the received grant and the id of its pool. If the block raises Rejected
@@ -118,10 +119,11 @@ class GrantLedger:
             await self._write(*records, ReportRequestEnded(network_id=network_id, grant=request))
 
     async def settle(self, network_id: str) -> None:
-        """Close a network's open request to a plugin whose answer was lost, as in a crash, if there is one.
+        """Clean up after a request to a network's IPAM plugin that never got an answer, for example due to a crash.
 
-        If the request was for a specific address, that address is released unless it is in use. Otherwise a possible
-        leak is logged.
+        The plugin may or may not have allocated something. If the request was for a specific address, that address is
+        released unless it is in use. Otherwise a warning about a possible leak is logged. If no request is pending,
+        nothing happens.
         """
         if (request := self.of(network_id).asked) is not None:
             async with self._ipam_lock(request):
@@ -142,7 +144,10 @@ class GrantLedger:
             await self._write(ReportAnswerLost(network_id=network_id, grant=request))
 
     async def release(self, network_id: str, grants: Sequence[Grant]) -> None:
-        """Release grants, newest first. No other task may release the same ones."""
+        """Tell plugins to free resources (grants) such as addresses, in reverse order, and record each release.
+
+        The caller must make sure that no other task releases the same grants concurrently.
+        """
         for grant in reversed(grants):
             async with self._ipam_lock(grant) if grant.subnet else contextlib.nullcontext():
                 # If this repeats a release that a crash has interrupted, the address may have a new owner.

@@ -22,7 +22,10 @@ NAME = "network plugins"
 
 
 class Grants(GrantLedger):
-    """The ledger of this node's own networks. Methods raise DriverError."""
+    """Tracks the resources, such as addresses, that plugins have allocated for this node's networks.
+
+    Methods raise DriverError.
+    """
 
     def __init__(self, store: StateStore, plugins: NetworkPlugins) -> None:
         super().__init__(plugins, store.log, partial(store.report, NAME))
@@ -31,11 +34,17 @@ class Grants(GrantLedger):
         self.ipams = IpamPlugins(self, store.log.live(GRANTS), self._describe, is_global=False)
 
     def lock(self, network_id: str, endpoint_id: str = "") -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the lock under which the grants of a network itself, or of an endpoint, are taken and released."""
+        """Return the lock to hold while allocating or releasing plugin resources for a network or one of its endpoints.
+
+        Each endpoint has its own lock. Without `endpoint_id`, the lock is for the resources of the network itself.
+        """
         return self._locks.hold((network_id, endpoint_id))
 
     async def release_due(self, network_id: str) -> None:
-        """Release a network's grants that are no longer needed: first those of its endpoints, then its own."""
+        """Tell plugins to free the resources of a network's removed endpoints.
+
+        If the network itself has been removed, its own resources, such as address pools, are freed afterwards.
+        """
         await self.settle(network_id)
         for owner in sorted(self._ended(network_id), key=lambda endpoint_id: not endpoint_id):
             async with self.lock(network_id, owner):

@@ -1,4 +1,4 @@
-"""Runs the networks of an engine. The default ones are created first, because the first containers need them."""
+"""Starts the engine's network management, beginning with the default networks that the first containers need."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from engine.reactors.network.reactor import NetworkReactor
 
 
 class NetworkReactorGroup:
-    """Creates the default networks, and runs `NetworkReactor`. It runs after reconciliation."""
+    """Creates the default networks, and runs `NetworkReactor`. It runs after the engine's start-up recovery."""
 
     def __init__(
         self,
@@ -34,7 +34,9 @@ class NetworkReactorGroup:
         self._reactor = reactor
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow the log from `after`. `started` is called when the default networks can be joined.
+        """Create the default networks, and handle the network events after log position `after` until cancelled.
+
+        `task_status.started` is called as soon as containers can connect to the default networks.
 
         Raises:
             ConfigError: A default network cannot be created; an engine without them must not start.

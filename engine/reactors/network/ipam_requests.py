@@ -28,16 +28,16 @@ Described = tuple[NetworkSettings, Mapping[str, str]]
 
 
 class IpamPlugins:
-    """Requests existing pools and addresses again from IPAM plugins, after a start of the engine or a new leader.
+    """Reminds IPAM plugins of the pools and addresses in use, after the engine starts or the swarm leader changes.
 
-    Without this replay, a plugin that keeps no state would hand out an address twice. For a node's own networks, only
-    plugins that ask for a replay get one.
+    It does so by repeating the original requests. Otherwise a plugin that keeps no state would hand out an address
+    twice. For networks that are local to a node, this is done only if the plugin asks for it.
 
     Args:
-        ledger: The ledger with the grants.
-        earlier: The ids of the networks that have grants from before this start or this leader's term.
+        ledger: The record of the pools and addresses that plugins have allocated.
+        earlier: The ids of the networks that got pools or addresses before this engine started or became the leader.
         describe: Returns a network's settings and MAC addresses; None if it is removed or has no IPAM plugin.
-        is_global: Whether this is the cluster's ledger.
+        is_global: Whether these are networks of the swarm, rather than of one node.
     """
 
     def __init__(
@@ -58,7 +58,10 @@ class IpamPlugins:
         return network_id in self._unreplayed and self._describe(network_id) is not None
 
     async def caught_up(self, name: str) -> IpamDriver:
-        """Return a plugin when it is ready for new requests. Raises DriverError."""
+        """Return the IPAM plugin with this name, after making sure that it knows the addresses already in use.
+
+        After a restart of the engine, this may repeat earlier requests to the plugin. Raises DriverError.
+        """
         ipam = await self._ledger.plugins.ipam_driver(name, is_global=self._is_global)
         async with self._locks.hold(bare_name(name)):
             for key in sorted(self._unreplayed):
@@ -71,9 +74,10 @@ class IpamPlugins:
 
 
 class IpamRequests:
-    """Requests the pools and addresses of one network.
+    """Requests the address pools and IP addresses of one network from its IPAM plugin.
 
-    Methods raise DriverError or Rejected; what they were granted until then is in the ledger.
+    Methods raise DriverError or Rejected. Whatever the plugin allocated before an error stays recorded in `ledger`, so
+    that it can be released later.
     """
 
     def __init__(self, ledger: GrantLedger, ipam: IpamDriver, network_id: str, settings: NetworkSettings) -> None:
@@ -87,7 +91,11 @@ class IpamRequests:
         self._address_options = {**SERIAL, **self._pool_options} if settings.driver_record.spans_nodes else {}
 
     async def pools(self, avoided: Callable[[], Iterable[str]]) -> tuple[Pool, ...]:
-        """Return the pools with their gateways, IPv4 first. `avoided` returns subnets that they should not overlap."""
+        """Request the network's address pools and gateways from the IPAM plugin, and return them, IPv4 first.
+
+        `avoided` returns the subnets that are already in use. If the plugin chooses a pool that overlaps one of them,
+        it is asked for another.
+        """
         settings = self._settings
         pools = []
         for is_ipv6, enabled in ((False, settings.enable_ipv4), (True, settings.enable_ipv6)):
@@ -131,10 +139,10 @@ class IpamRequests:
     async def address(
         self, owner: str, pools: Sequence[Pool], requested: str, options: Options, check: Check | None = None
     ) -> tuple[Pool, str, int]:
-        """Request an address from the first of the pools for which the plugin gives one.
+        """Request an IP address from the IPAM plugin, trying each pool in turn until the plugin grants one.
 
         Args:
-            owner: See `Grant.owner`.
+            owner: The id of the endpoint that gets the address; "" if it is for the network itself.
             pools: The pools to try; at least one.
             requested: A valid address, or "" for any.
             options: Passed to the plugin.
@@ -170,7 +178,10 @@ class IpamRequests:
         return address, prefix_length
 
     async def replay(self, macs: Mapping[str, str]) -> None:
-        """Request again what the ledger has, for a plugin that may not know it. `macs` is keyed by endpoint id."""
+        """Request the network's existing pools and addresses again, because the IPAM plugin may have forgotten them.
+
+        `macs` has the MAC address of each endpoint by endpoint id, for plugins that need it.
+        """
         refusals = []
         for grant in (entry for entry in self._ledger.of(self._network_id).held if entry.subnet):
             try:

@@ -1,4 +1,8 @@
-"""Computes the joins of a sandbox from a container's state. Pure; used by start, exit, connect and recovery."""
+"""Computes how a container is connected to each of its networks. Pure.
+
+One such connection is a `Join`. It has the interface name, the addresses, the routes and the published ports. Starts,
+exits, `docker network connect` and recovery all use these functions.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ def spec_of(state: NetworkState) -> NetworkSpec:
 
 
 def joins_of(state: ContainerState, networks: Networks) -> tuple[Join, ...]:
-    """Return the joins of a running container."""
+    """Return a `Join` for each network of a running container, with its interface, routes and published ports."""
     return joins(
         state.endpoints, state.networks, state.ports, networks, name=state.name, port_endpoint=state.port_endpoint
     )
@@ -55,13 +59,15 @@ def joins(
     name: str = "",
     port_endpoint: str = "",
 ) -> tuple[Join, ...]:
-    """Return one join for each endpoint that has an interface, in the order of the endpoints.
+    """Return a `Join` for each endpoint that has an interface, which tells the driver how to connect the container.
+
+    The result is in the order of `endpoints`.
 
     The default route leads to the network that `default_route_network` selects.
 
     Args:
         endpoints: The container's endpoints.
-        attachments: The container's requests, which have the endpoints' options.
+        attachments: The container's settings for each network, such as driver options.
         ports: The container's published ports.
         networks: All networks.
         name: The container's name, for error messages.
@@ -125,7 +131,7 @@ def started(
     pid: int,
     at: int,
 ) -> ReportStarted:
-    """Return the report of a started run, with the endpoints and ports that its intent allocated."""
+    """Return the command that records a successful container start, with its pid, endpoints and published ports."""
     return ReportStarted(
         container_id=state.container_id,
         run=state.run,
@@ -138,7 +144,7 @@ def started(
 
 
 def port_endpoint_of(planned: Iterable[Join]) -> str:
-    """Return the endpoint id to which the published ports lead; "" without any."""
+    """Return the id of the endpoint that receives a container's published ports; "" if no ports are published."""
     return next((join.endpoint.endpoint_id for join in planned if join.ports), "")
 
 
@@ -165,12 +171,17 @@ def _second_gateways(
 
 
 def gateways_of(planned: Iterable[Join]) -> frozenset[str]:
-    """Return the next hops of the default routes that these joins make; "" for one without a next hop."""
+    """Return the gateway addresses of a container's default routes, given its network connections `planned`.
+
+    A default route without a gateway address is represented by "".
+    """
     return frozenset(hop for join in planned for _, hop in join.default_routes)
 
 
 def needs_gateway(planned: Sequence[Join]) -> bool:
-    """Whether a container needs the gateway network: a plugin's endpoint asks for it, and none has a default route.
+    """Return whether a container must also be connected to `docker_gwbridge` to reach the outside.
+
+    That is the case if a network plugin asks for it, and none of the container's networks provides a default route.
 
     Source: moby needDefaultGW.
     """
@@ -181,7 +192,11 @@ def needs_gateway(planned: Sequence[Join]) -> bool:
 
 
 def name_records(network: NetworkState, owners: Mapping[ContainerID, ContainerState]) -> tuple[NameRecord, ...]:
-    """Return the zone of a network: all names of all its endpoints. Steps of builds have no owner."""
+    """Return the DNS records of a network: one for each name of each endpoint.
+
+    `owners` has the containers on the network by id. The endpoint of a build step has no container, so the names stored
+    in the endpoint are used.
+    """
     return tuple(
         NameRecord(
             name=name,

@@ -1,4 +1,7 @@
-"""A node's copies of the swarm's networks, and its gateway bridge: ordinary networks of its own log."""
+"""Manages the local networks that a swarm node needs: its copies of swarm networks, and `docker_gwbridge`.
+
+They are recorded in the node's own event log, like any other network.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,10 @@ GATEWAY = CreateNetworkBody(
 
 
 class LocalNetworks:
-    """Creates and removes these networks. Methods raise Rejected and DriverError."""
+    """Creates and removes a node's local copies of swarm networks, and its gateway network `docker_gwbridge`.
+
+    Methods raise Rejected and DriverError.
+    """
 
     def __init__(self, store: StateStore, planning: NetworkPlanning) -> None:
         self._store = store

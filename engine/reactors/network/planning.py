@@ -17,10 +17,13 @@ from engine.planning.network.host_ranges import HostRanges
 
 
 class NetworkPlanning:
-    """Shared by all that create networks in one engine. It changes nothing. Methods raise DriverError.
+    """Gathers what is needed to plan a new network: the host's routes, and the available drivers and plugins.
+
+    All code that creates networks shares one instance. It only reads. Methods raise DriverError.
 
     Attributes:
-        routes_at_start: The destinations that the host reached when the engine started. Set by `NetworkReactorGroup`.
+        routes_at_start: The destinations in the host's routing table when the engine started. `NetworkReactorGroup`
+            sets them.
         subnet_lock: Held from the choice of a subnet until its network is in the log.
     """
 
@@ -45,11 +48,14 @@ class NetworkPlanning:
         self.subnet_lock = trio.Lock()
 
     async def host_ranges(self) -> HostRanges:
-        """Return what the host reaches now, and what it reached when the engine started."""
+        """Return the address ranges that the subnet of a new network should avoid, because the host uses them.
+
+        They come from the host's name servers, its current routes, and the routes it had when the engine started.
+        """
         return HostRanges.of(await self._networks.host_routes(), self._name_servers(), self.routes_at_start)
 
     async def planner(self) -> NetworkPlanner:
-        """Return a planner that avoids the `host_ranges`."""
+        """Return a planner for new networks that avoids subnets which the host's routes or name servers use."""
         store = self._store
         return NetworkPlanner(
             store.views.networks,
@@ -61,7 +67,10 @@ class NetworkPlanning:
         )
 
     async def available(self, driver: str, ipam: str, options: Mapping[str, str] | None) -> Available:
-        """Return the built-in drivers, and the two that a new network names if they are plugins."""
+        """Return the network drivers and IPAM drivers that a new network can use.
+
+        The result has all built-in drivers. It also has `driver` and `ipam` if plugins with these names exist.
+        """
         drivers = dict(self._networks.drivers)
         ipams = {DEFAULT_IPAM, NULL_IPAM}
         if driver and driver not in drivers and await exists(self._plugins, driver, NETWORK):

@@ -48,9 +48,10 @@ _ADDRESS_SPACES = {DEFAULT_IPAM: "LocalDefault", NULL_IPAM: "null"}
 
 
 class PluginNetworks:
-    """Calls network and IPAM plugins for this node.
+    """Calls network and IPAM plugins to set up this node's networks and the endpoints of its containers.
 
-    Methods raise DriverError or Rejected; what they were granted until then is in the ledger.
+    Methods raise DriverError or Rejected. Whatever a plugin allocated before an error stays recorded in `grants`, so
+    that it can be released later.
     """
 
     def __init__(
@@ -87,7 +88,11 @@ class PluginNetworks:
             await log_failure(partial(self.grants.release_due, endpoint.network_id), "cannot reach a network's plugin")
 
     async def catch_up(self, network_id: str) -> None:
-        """Bring the plugins of a network, which may be removed, in line with the log."""
+        """Tell a network's plugins about changes that they have missed.
+
+        After an engine restart, the IPAM plugin is reminded of the addresses in use. Then the plugins are told to free
+        the resources of removed endpoints, and of the network itself if it has been removed.
+        """
         network = self._store.views.networks.get(network_id)
         if network is not None and self.grants.ipams.awaits_replay(network_id):
             try:
@@ -99,7 +104,10 @@ class PluginNetworks:
     # -- networks ------------------------------------------------------------------------------------------------------
 
     async def create(self, network_id: NetworkID, correlation: str) -> None:
-        """Get the pools of a network, and announce it to its driver."""
+        """Get a new network's address pools from its IPAM plugin, and have its network plugin create the network.
+
+        Each step is skipped if the respective driver is built in.
+        """
         network = self._network(network_id)
         settings = network.settings
         grants = self.grants
@@ -194,13 +202,16 @@ class PluginNetworks:
         return endpoint
 
     async def gateway(self) -> NetworkState:
-        """Return the gateway network, which is created if need be."""
+        """Return the bridge network `docker_gwbridge`, creating it if necessary.
+
+        It gives containers a route to the outside if their plugin network has none.
+        """
         async with self._gateway_lock:
             await self._local.ensure_gateway(of_swarm=False)
         return self._store.views.networks.find(GATEWAY_NETWORK)
 
     async def add_gateway(self, state: ContainerState, correlation: str) -> None:
-        """Put a starting container on the gateway network."""
+        """Add a starting container to `docker_gwbridge`, because its plugin network has no route to the outside."""
         store = self._store
         network = await self.gateway()
         endpoint_id = EndpointID(store.entropy.hex_id())
@@ -209,7 +220,10 @@ class PluginNetworks:
         await store.report(NAME, correlation, *commands)
 
     async def publish(self, state: ContainerState, join: Join) -> None:
-        """Tell a plugin that its joined endpoint carries the container's default route, and so its ports."""
+        """Ask a network plugin to set up external connectivity and published ports for a container's endpoint.
+
+        Call this for the endpoint that has the container's default route, after it has been connected.
+        """
         endpoint = join.endpoint
         driver = join.network.driver
         async with self._changing(endpoint), self._taking(driver, GrantKind.CONNECTIVITY, endpoint):

@@ -28,7 +28,7 @@ NAME = "networks"
 
 
 class NetworkReactor:
-    """Creates and removes the networks that the log requests. It runs after reconciliation.
+    """Creates and removes networks as the event log requests. It runs after the engine's start-up recovery.
 
     Args:
         unrestored: The ids of networks that recovery could not create again. It is filled before this reactor runs.
@@ -48,7 +48,7 @@ class NetworkReactor:
         self._locks = KeyedLocks()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Execute the effects that all networks require now, then follow the log from `after`."""
+        """Complete pending creations and removals of networks, then handle those after log position `after`."""
         networks = self._store.views.networks
         await follow_states(self._store, NETWORK, networks.keys(), self._dispatch, after, task_status)
 
@@ -68,7 +68,10 @@ class NetworkReactor:
                 tasks.start(("remove", state.network_id), partial(self._remove, state, correlation), is_unchanged)
 
     def catch_up(self, tasks: KeyedTasks, network_id: str) -> None:
-        """Start a task that releases the plugins' unused grants for a network, and retries until they respond."""
+        """Start a task that tells a network's plugins to free addresses and endpoints that are no longer used.
+
+        The task retries until the plugins respond.
+        """
         tasks.start(("plugins", network_id), partial(self._plugin_networks.catch_up, network_id), lambda: True)
 
     async def _restore(self, state: NetworkState) -> None:

@@ -1,4 +1,4 @@
-"""Plugins in registries: a manifest like an image's, whose configuration is the plugin's."""
+"""Pulls and pushes plugins. A registry stores a plugin like an image, but with a plugin configuration blob."""
 
 from __future__ import annotations
 

@@ -83,7 +83,7 @@ class NriManager:
     async def adjust(
         self, container_id: str, name: str, config: ContainerConfig, host: HostConfig
     ) -> tuple[ContainerConfig, HostConfig]:
-        """Return the settings of a new container with the plugins' changes.
+        """Let the NRI plugins change a new container's environment and mounts, and return the resulting settings.
 
         Raises:
             DriverError: A plugin failed.

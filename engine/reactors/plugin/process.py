@@ -42,11 +42,13 @@ _PROPAGATIONS = frozenset({"private", "rprivate", "shared", "rshared", "slave", 
 
 
 class PluginProcess:
-    """Starts, restarts and stops the process of one plugin, whose `config` has its settings applied.
+    """Starts, restarts and stops the process of one managed plugin.
+
+    `config` must already include the values from `docker plugin set`.
 
     Attributes:
         process_id: The runtime's id of the current process; "" before the first.
-        ended: The owner must set it when that process exits.
+        ended: An event that says that the process has exited. The user of this class must set it on that exit.
     """
 
     def __init__(

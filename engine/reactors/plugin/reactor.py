@@ -1,4 +1,4 @@
-"""Managed plugins: the commands of `docker plugin`, and enabled plugins across restarts of the engine."""
+"""Implements the `docker plugin` commands, and keeps enabled plugins running, also after an engine restart."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ logger = logging.getLogger("ishmael.plugins")
 class PluginReactor:
     """Installs, enables and removes plugins, and keeps the enabled ones running.
 
-    Methods raise Rejected or DriverError. `recover` must precede the engine's recovery, which would take the plugins'
-    processes for strays.
+    Methods raise Rejected or DriverError. Call `recover` before the engine's general start-up recovery. Otherwise that
+    recovery would not recognise the plugins' processes, and would kill them.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class PluginReactor:
         return matches[0]
 
     def configured(self, state: p.PluginState) -> values.PluginConfig:
-        """Return a plugin's configuration with its settings."""
+        """Return a plugin's configuration with the values from `docker plugin set` applied."""
         return values.with_settings(state.release.config, self._settings(state))
 
     def _settings(self, state: p.PluginState) -> dict[str, str]:

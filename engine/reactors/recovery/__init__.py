@@ -1,1 +1,1 @@
-"""Finds and repairs differences between the log and the machine at a start."""
+"""Compares the event log with the machine's real state when the engine starts, and repairs the differences."""

@@ -1,8 +1,9 @@
-"""Finds differences between the log and the machine, and repairs them. Repairs are events.
+"""Finds and repairs drift: differences between the event log and the machine, such as a deleted bridge.
 
-The comparison is made at every start, on request, and when a driver notices a change. This module builds the ledger
-(what should exist according to the log), repeats inspections, and records intent (`drift.found`) and outcome. The
-details of a difference are known to the inspector of that part of the machine (docs/internals/design/recovery.md).
+The comparison runs at every start of the engine, on request, and when a driver notices a change. This module computes
+what should exist according to the log (the ledger), and passes that to inspectors. Each inspector checks and repairs
+one part of the machine. Each difference (`drift.found`) and the result of its repair are recorded as events. See
+docs/internals/design/recovery.md.
 """
 
 from __future__ import annotations
@@ -67,11 +68,13 @@ class _Finding(msgspec.Struct, frozen=True):
 
 
 class Drift:
-    """Runs the inspectors, and has them repair what they find.
+    """Finds and repairs differences between the event log and the machine, such as a missing firewall rule.
+
+    The work is done by inspectors, each of which checks one part of the machine.
 
     Args:
         store: The log and its projections.
-        legacy_links: Knows the ports that links open.
+        legacy_links: Provides the firewall openings that `--link` options need.
         mounts: Knows the volumes in use.
         inspectors: All inspectors, in the order in which their differences are repaired.
         kernel_inspectors: The inspectors among them that belong to drivers, and compare networks and mounts.
@@ -106,14 +109,14 @@ class Drift:
         return [Outcome(difference=difference, error=error) for difference, error in self._unrepaired.items()]
 
     async def watch(self) -> None:
-        """Repair what another program changes, until `stop_watching`."""
+        """Repair the host's network setup whenever another program changes it, until `stop_watching` is called."""
         inspector = self._watching_inspector
         if inspector is not None:
             with self._watching:
                 await Bulkhead("drift").supervise(lambda: self._watch(inspector))
 
     async def stop_watching(self) -> None:
-        """Return when no repair is in progress, and none will begin by itself."""
+        """Stop the automatic repairs that `watch` makes, after waiting for a repair in progress."""
         async with self._repair_lock:
             self._watching.cancel()
 
@@ -140,7 +143,10 @@ class Drift:
             del self._unrepaired[difference]
 
     async def inspect(self) -> tuple[Outcome, ...]:
-        """Return all persistent differences of a running engine. Changes nothing, and records no event."""
+        """Return the differences between the event log and the machine, without repairing or recording them.
+
+        A difference counts only if a repeated check finds it again. This filters out operations in progress.
+        """
         findings, _ = await self._find_persistent()
         return tuple(Outcome(difference=finding.difference) for finding in findings)
 

@@ -1,6 +1,7 @@
-"""Inspectors for leases, processes, and files on disk, which need no driver's help.
+"""Inspectors that compare the event log with reserved addresses and ports, processes, and files on disk.
 
-They implement engine/drivers/interfaces/drift.py. Those for networks and mounts are next to their drivers.
+They implement the `Inspector` protocol of engine/drivers/interfaces/drift.py. The inspectors for networks and mounts
+are next to their drivers.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ def _stray_address(network_id: str, owner: str) -> Difference:
 
 
 class LeaseInspector:
-    """Finds addresses and ports that an interrupted exit has left allocated. It compares the log with itself."""
+    """Finds IP addresses and ports that the event log still reserves for containers that no longer run.
+
+    They can remain if the handling of an exit was interrupted. This check reads only the log, not the machine.
+    """
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -97,7 +101,7 @@ class LeaseInspector:
 
 
 class ProcessInspector:
-    """Finds processes that do not belong to a current run according to the log, and cgroups without an owner."""
+    """Finds container processes and cgroups that the event log does not expect, and processes that are missing."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -145,7 +149,7 @@ def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
 
 
 class KeptInspector:
-    """Finds kept folders without a record, and records of removed objects whose files are gone."""
+    """Checks the files kept for `docker undo`: finds folders without an undo record, and records without files."""
 
     def __init__(self, store: StateStore, files: KeptFiles, layers: LayerReader, placements: Placements) -> None:
         self._store = store

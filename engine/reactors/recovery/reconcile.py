@@ -1,9 +1,10 @@
-"""Recovery: compares the log with the machine once, before anything else.
+"""Start-up recovery: brings the event log and the machine into agreement before the engine does anything else.
 
-Every intent without an outcome becomes a command: adopt, report as lost, complete (docs/internals/design/recovery.md).
-Remaining differences are drift (drift.py). After an orderly stop, the same steps find nothing to do.
+It takes over containers that still run, records those that have vanished as lost, and finishes interrupted operations
+(docs/internals/design/recovery.md). drift.py then repairs any remaining differences. After an orderly shutdown, the
+same steps run but find nothing to repair.
 
-The comparison (`compare`) is pure; `Reconcile.run` gets the data and executes the results.
+The comparison (`compare`) is pure. `Reconcile.run` gathers its input and acts on the result.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ ATTEMPTS = 3
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """What recovery has to do about one container. Exits are in the supervisor's journal, and are not findings.
+    """What start-up recovery has to do about one container that the event log lists as starting or running.
+
+    A running container that has exited meanwhile needs no finding, because the supervisor reports its exit as usual.
 
     Attributes:
         kind: `adopt` if it runs, as in the log; `started` if its start is not in the log yet; `lost` if it runs
@@ -59,7 +62,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compare(states: Iterable[ContainerState], inventory: Inventory) -> tuple[Finding, ...]:
-    """Return what to do about each container. Pure."""
+    """Compare the recorded containers with the supervisor's processes, and return what recovery must do. Pure."""
     running = {(process.container_id, process.run): process for process in inventory.running if not process.exec_id}
     ended = {(process.container_id, process.run) for process in inventory.exits if not process.exec_id}
     findings: list[Finding] = []
@@ -77,7 +80,10 @@ def compare(states: Iterable[ContainerState], inventory: Inventory) -> tuple[Fin
 
 
 class Reconcile:
-    """The recovery of one start. It runs after the drivers are ready, and before the reactors follow the log."""
+    """Brings the event log and the machine into agreement when the engine starts, for example after a crash.
+
+    It runs after the drivers are ready, and before the reactors begin to handle events.
+    """
 
     def __init__(
         self,
@@ -98,9 +104,10 @@ class Reconcile:
         """Networks that the kernel refused to create again. The networks reactor keeps trying."""
 
     async def run(self) -> tuple[Outcome, ...]:
-        """Complete every intent, and repair the remaining differences.
+        """Resolve the operations that the previous engine left unfinished, and repair other differences from the log.
 
-        If the supervisor dies in the meantime, everything is repeated, because its processes are then lost.
+        If the supervisor (the parent process of all containers) dies meanwhile, recovery starts over, because the
+        containers that it had found are then lost.
 
         Returns:
             The differences with their outcomes.

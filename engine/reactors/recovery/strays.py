@@ -1,4 +1,7 @@
-"""Kills containers without recording it, for `ishmaeld restore`, whose restored log would not know them."""
+"""Kills containers for `ishmaeld restore`, without recording events.
+
+That command replaces the event log with a backup, which would not know these containers.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ POLL_S = 0.1
 
 
 async def kill_and_wait(runtime: Runtime, container_ids: Collection[str]) -> list[str]:
-    """Kill those of the containers that run, and return the ids of those that have not ended in time.
+    """Kill those of the given containers that are running, and return the ids of any that have not ended in time.
 
-    Their exits stay with the supervisor, so the present log can still get them if it is not replaced after all.
+    The supervisor keeps the exits in its journal. So if `ishmaeld restore` does not replace the event log after all,
+    the next engine still records them.
     """
     deadline = trio.current_time() + DEADLINE_S
     while True:

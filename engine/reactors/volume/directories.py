@@ -25,12 +25,12 @@ NAME = "volumes"
 
 
 def must_have_directory(volume: VolumeState) -> bool:
-    """Return whether a volume has lost its data if its directory is missing."""
+    """Return whether a volume's directory is known to have been created, so that its absence means lost data."""
     return volume.status is VolumeStatus.READY and volume.is_prepared and has_own_files(volume)
 
 
 class VolumeDirectories:
-    """Compares the directories of volumes with the log."""
+    """Creates the directories of volumes, and detects directories that existed once but have disappeared."""
 
     def __init__(self, store: StateStore, volumes: Volumes, placements: Placements) -> None:
         self._store = store
@@ -48,7 +48,11 @@ class VolumeDirectories:
         await self.create_even_if_lost(volume)
 
     async def create_even_if_lost(self, volume: VolumeState) -> None:
-        """Like `create`, for a caller that has checked the volume's disk and replaces all its data."""
+        """Create a volume's directory, even if an earlier one has disappeared with its data.
+
+        Use this only when all of the volume's data is about to be replaced. The caller must have checked that the
+        volume's disk is mounted.
+        """
         is_gone = partial(self._store.views.volumes.is_gone, volume.name)
         await self._volumes.create(volume.name, volume.local_options, unless=is_gone)
         if has_own_files(volume) and not volume.is_prepared and not is_gone():
@@ -67,7 +71,7 @@ class VolumeDirectories:
                 raise DriverError("use volume", message, kind=ErrorKind.CONFLICT, retriable=True)
 
     async def probe(self) -> list[Condition]:
-        """Return a condition for each volume that has lost its directory."""
+        """Return a problem report for each volume whose directory existed once but has disappeared."""
         try:
             await self._placements.require([DataFolder.VOLUMES])
             # A disk that does not answer would hide the others, so mounts and links are examined only at their use.

@@ -1,7 +1,7 @@
-"""Keeps containers from writing to volumes and folders during the last step of a snapshot.
+"""Pauses the containers that write to a volume or folder during the last step of a snapshot, to keep it consistent.
 
-The pauses are recorded together with the snapshots that need them. Whatever interrupts the snapshot, the log therefore
-says which containers must be unpaused (reactors/volume/snapshots.py).
+Each pause is recorded in the event log together with its snapshot. So if the snapshot is interrupted, even by a crash,
+the log says which containers must be unpaused (reactors/volume/snapshots.py).
 """
 
 from __future__ import annotations
@@ -34,16 +34,20 @@ _CHANGING = (Status.PAUSING, Status.UNPAUSING)
 
 
 class DuringPause(NamedTuple):
-    """Something to do at the moment of a snapshot. The writers of `sources` are paused for it too."""
+    """An extra action to run while containers are paused for a snapshot.
+
+    Containers that write to the volumes or folders in `sources` are paused as well.
+    """
 
     sources: Sequence[Data]
     action: Callable[[], Awaitable[None]]
 
 
 class Freezer:
-    """Pauses the containers that write to the data of snapshots.
+    """Pauses the containers that write to a volume or folder while a snapshot of it is completed.
 
-    It serves one group of snapshots at a time. Otherwise one group could rely on a pause that another is about to end.
+    Only one snapshot request is handled at a time. Otherwise one request could rely on a pause that another is about to
+    end.
     """
 
     def __init__(self, store: StateStore, *, can_pause: bool) -> None:
@@ -62,7 +66,10 @@ class Freezer:
     async def frozen(
         self, snapshots: Sequence[CreateSnapshot], cause: Cause, during: DuringPause | None = None
     ) -> AsyncIterator[None]:
-        """Pause the containers that can write to the snapshots' sources, and let no other start, during the block.
+        """Keep containers from writing to the volumes and folders of these snapshots during the block.
+
+        Running containers with write access are paused, and unpaused afterwards. Other containers that use the data
+        cannot start meanwhile.
 
         Raises:
             Rejected: A container cannot be paused, or somebody has unpaused it meanwhile.
@@ -91,10 +98,13 @@ class Freezer:
     async def holding(
         self, restores: Sequence[CreateSnapshot], above: Sequence[ContainerState], cause: Cause
     ) -> AsyncIterator[None]:
-        """Keep containers from starting on the data of these restores, and pause the containers in `above`.
+        """Keep containers away from the volumes and folders that are about to be restored from snapshots.
 
-        `above` has the containers that mount a parent of a restored folder. In the block, the caller either requests
-        the swaps or fails. In both cases the snapshot reactor later frees the data and unpauses the containers.
+        Containers that use them cannot start. The containers in `above`, which mount a parent directory of a restored
+        folder, are paused.
+
+        In the block, the caller requests the replacement of the files, or fails. Leaving the block does not lift the
+        restrictions. In both cases, the snapshot reactor does that later.
         """
         async with self._lock if restores else nullcontext():
             await wait_for_snapshots(self._store, [restore.data for restore in restores], with_stuck=False)
@@ -183,10 +193,12 @@ async def wait_if_paused_by_snapshot(store: StateStore, container_id: ContainerI
 
 
 async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_stuck: bool = True) -> None:
-    """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
+    """Wait until no snapshot or restore needs exclusive access to any of these volumes or folders.
+
+    A snapshot needs it during its last step, and a restore while it replaces the files.
 
     Raises:
-        DriverError: A restore has failed and still holds its data; only `with_stuck`.
+        DriverError: A failed restore still blocks one of them. If `with_stuck` is False, such restores are ignored.
     """
     while (snapshot := store.views.snapshots.holding(data, with_stuck=with_stuck)) is not None:
         check_restored(snapshot)
@@ -200,7 +212,11 @@ def check_restored(state: SnapshotState) -> None:
 
 
 def users_of(store: StateStore, sources: Iterable[Data]) -> list[tuple[Data, ContainerState]]:
-    """Return each volume with each container that has it, and each folder with its writers, in their newest states."""
+    """Return a (volume or folder, container) pair for each container that uses one of `sources`.
+
+    For a volume, every container that mounts it counts. For a host folder, only containers with write access count. The
+    container states include changes that are not yet committed.
+    """
 
     def user_ids(data: Data) -> Iterable[ContainerID]:
         if isinstance(data, Folder):

@@ -1,7 +1,7 @@
-"""Mounts volumes with a device while they are in use: from the first start to the last exit.
+"""Mounts volumes that have a device, such as an NFS share, while they are in use, and unmounts them afterwards.
 
-Users are containers that start or run according to the log, and requests that read a stopped one (`docker cp`). This
-module does not know what is mounted: unmounting a volume that is not mounted does nothing.
+A volume is in use while a container with it is starting or running, or while `docker cp` accesses it through a stopped
+container. This module does not track what is mounted, because unmounting an unmounted volume does nothing.
 
 Source: moby daemon/volume/local/local.go (Mount, Unmount).
 """
@@ -37,7 +37,7 @@ RELEASE_S = 10.0
 
 
 async def wait_for_restored_volumes(store: StateStore, state: ContainerState) -> None:
-    """Wait until the volumes of a container have their files, which takes a moment after an undo."""
+    """Wait until `docker undo` has moved the files of a container's volumes back, if it is restoring any of them."""
     for name in transactions.volume_names(state.mounts):
         volume = store.views.volumes.get(name)
         if volume is not None and volume.status is VolumeStatus.RESTORING:
@@ -66,7 +66,11 @@ class VolumeMounts:
         await self.placements.check_no_mounts(folder, own_mount="" if has_own_files(volume) else data)
 
     async def mount(self, name: VolumeName) -> None:
-        """Make a volume ready for a user that `in_use` already counts. Raises DriverError."""
+        """Mount a volume if it needs mounting. Raises DriverError.
+
+        The volume must already count as in use, for example because its container is starting. Otherwise another task
+        could unmount it again at once.
+        """
         volume = self._store.views.volumes.get(name)
         if volume is not None and volume.local_options:
             self._next_release.setdefault(name, trio.Event())
@@ -124,7 +128,10 @@ class VolumeMounts:
             logger.warning("volume %s stays mounted: unmounting it timed out", volume.name)
 
     async def wait_for_data(self, state: ContainerState) -> None:
-        """Wait until no snapshot, restore or undo holds a container's volumes and folders.
+        """Wait until a container's volumes and bind-mounted folders can be used, and check that they are present.
+
+        They cannot be used while a snapshot of them is being completed or restored, or while `docker undo` restores
+        them.
 
         Raises:
             DriverError: A restore has failed, or the disk or the directory of a volume is missing.

@@ -35,7 +35,9 @@ class PluginVolumes:
         self._creating = KeyedLocks()
 
     async def with_drivers(self, facts: RuleFacts, drivers: Iterable[str]) -> RuleFacts:
-        """Return the facts with a record for each of these drivers that is a plugin.
+        """Return `facts` with the volume plugins named in `drivers` added to its known volume drivers.
+
+        Requests are validated against `facts`, which at first lists only the built-in drivers.
 
         Raises:
             DriverError: A plugin failed.
@@ -47,9 +49,10 @@ class PluginVolumes:
         return facts
 
     async def create(self, command: CreateVolume) -> None:
-        """Have its plugin create a volume, if it has one and is new.
+        """Ask the volume's plugin to create it. Do nothing if the driver is built in, or the engine knows the volume.
 
-        As in moby, the plugin is asked first. It may refuse to create a volume that it has already, or format it again.
+        As in moby, the plugin is first asked whether it already has the volume. If so, no creation is requested,
+        because the plugin might refuse that or format the volume again.
 
         Raises:
             DriverError: The plugin refused.
@@ -64,9 +67,10 @@ class PluginVolumes:
                 raise DriverError("create volume", f"create {command.name}: {error.message}") from error
 
     async def find(self, name: str) -> tuple[VolumeState | None, list[str]]:
-        """Return a volume that a plugin has and the log has not, and a warning for each plugin that does not answer.
+        """Ask the volume plugins for a volume that the engine does not know yet.
 
-        As in moby, such a plugin is skipped. Otherwise it would fail requests for volumes that are not its own.
+        Return the volume, or None with a warning for each plugin that did not answer. As in moby, such plugins are
+        skipped. Otherwise one broken plugin would fail requests for unrelated volumes.
         """
         warnings: list[str] = []
         if not RESTRICTED_NAME.fullmatch(name) or self._store.views.volumes.get(name) is not None:
@@ -90,7 +94,10 @@ class PluginVolumes:
         return answer.volume is not None
 
     async def adopt(self, name: str, cause: Cause) -> list[str]:
-        """Record the volume that `find` returns, if there is one, and return its warnings."""
+        """Record a volume in the event log if a plugin has it and the engine does not know it yet.
+
+        If no plugin has the volume, return a warning for each plugin that did not answer.
+        """
         volume, warnings = await self.find(name)
         if volume is not None:
             command = CreateVolume(

@@ -43,7 +43,7 @@ NAME = "volumes"
 
 
 class VolumeReactor:
-    """Performs what the states of volumes require. It runs after reconciliation."""
+    """Creates, removes, restores and unmounts volumes as the event log requests. It runs after start-up recovery."""
 
     def __init__(
         self, store: StateStore, volumes: Volumes, kept_files: KeptFiles, mounts: VolumeMounts, plugins: PluginVolumes
@@ -56,7 +56,7 @@ class VolumeReactor:
         self.plugins = plugins
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Execute the effects that all volumes require now, then follow the log from `after`."""
+        """Complete pending work on volumes, such as removals, then handle the events after log position `after`."""
         volumes = self._store.views.volumes
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "volumes that nobody uses", partial(self._release, after))

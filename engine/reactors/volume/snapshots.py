@@ -1,4 +1,4 @@
-"""Copies, swaps and removes the files of snapshots, and cleans up after those that failed or were interrupted."""
+"""Creates, restores and removes the files of snapshots, and cleans up after failed or interrupted snapshots."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ INTERRUPTED = "interrupted by a restart of the engine"
 
 
 class SnapshotReactor:
-    """Performs what the states of snapshots require."""
+    """Does the file operations for snapshots of volumes and folders: copying, restoring, removing and cleaning up."""
 
     def __init__(self, store: StateStore, files: SnapshotFiles, mounts: VolumeMounts, freezer: Freezer) -> None:
         self._store = store
@@ -54,7 +54,7 @@ class SnapshotReactor:
         """The ids of the snapshots at the start. No request of this engine is making them."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Execute the effects that all snapshots require now, then follow the log from `after`."""
+        """Complete pending restores, removals and cleanups of snapshots, then handle events after position `after`."""
         snapshots = self._store.views.snapshots
         self._of_earlier_engine = frozenset(state.spec.snapshot_id for state in snapshots)
         await follow_states(self._store, SNAPSHOT, snapshots.keys(), self._dispatch, after, task_status)
@@ -97,13 +97,20 @@ class SnapshotReactor:
             return await self._files.copy(copies, progress, freeze, stop_writers)
 
     async def save_present(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
-        """Save the present files of the data that restores in place will overwrite, and return the sizes in bytes."""
+        """Back up the current files of volumes or folders before a restore overwrites them.
+
+        Each entry of `restores` describes the snapshot that receives one backup. Return the backups' sizes in bytes.
+        """
         copies = [self._copy_of(restore.spec, restore.data) for restore in restores]
         async with self._on_disks([restore.data for restore in restores]):
             return await self._files.copy(copies, progress, nullcontext) if copies else ()
 
     async def is_in_place(self, data: Data) -> bool:
-        """Return whether a restore must overwrite the data, because it cannot be swapped. Raises DriverError."""
+        """Return whether restoring a snapshot must overwrite the files of this volume or folder in place.
+
+        The alternative is to exchange the whole directory with a prepared copy. That works for most volumes, but never
+        for a host folder. Raises DriverError.
+        """
         await self.require_disks([data])
         return isinstance(data, Folder) or not await self._files.can_swap(data.name)
 
@@ -152,14 +159,21 @@ class SnapshotReactor:
         return demoted
 
     async def rehearse_restore(self, snapshot: SnapshotState) -> None:
-        """Raise DriverError if a restore in place would fail halfway. A restore by swap needs no such check."""
+        """Check in advance that restoring a snapshot would not fail halfway, and raise DriverError if it would.
+
+        Only a restore that overwrites files in place is checked. One that exchanges the whole directory cannot stop
+        halfway.
+        """
         if await self.is_in_place(snapshot.data):
             await self._files.rehearse_restore(
                 snapshot.spec.snapshot_id, _tree_of(snapshot.data), snapshot.spec.left_out
             )
 
     async def restore_warnings(self, snapshot: SnapshotState) -> list[str]:
-        """Return what a restore of the snapshot may not bring back."""
+        """Return a warning if a snapshot has files owned by `nobody` (65534).
+
+        Their real owner may be outside the engine's user namespace, so a restore may not bring that owner back.
+        """
         if path := await self._files.find_unknown_owner(snapshot.spec.snapshot_id):
             problem = f"{snapshot.reference} has files whose user or group is nobody (65534), such as {path!r}"
             return [f"{problem}. If they had an owner outside the engine's user namespace, check it after the restore"]

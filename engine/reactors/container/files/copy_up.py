@@ -1,8 +1,8 @@
-"""Fills the volumes of a new container from its image, as Docker does at `create`.
+"""Copies files from the image into the empty volumes of a new container, as `docker create` does (copy-up).
 
-If the image has files at the mount points of volumes, the container is created with an intent to fill them, and the
-client waits for the outcome. After a restart, an engine repeats an intent without an outcome. Volumes that a crash left
-half filled are completed. If the volumes cannot be filled, the container is removed.
+This is necessary if the image has files at a volume's mount point. The event log first records that the copy is
+pending, and the client waits for the result. If the engine crashes, the next engine completes the copy. If the copy
+fails, the container is removed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NAME = "lifecycle"
 
 
 class CopyUpHandler:
-    """Performs the `CopyUp` effect."""
+    """Copies the image's files into the empty volumes of a new container (the `CopyUp` effect)."""
 
     def __init__(self, store: StateStore, storage: ContainerStorage) -> None:
         self._store = store

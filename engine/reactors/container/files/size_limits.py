@@ -1,6 +1,7 @@
-"""Enforces `--storage-opt size` by measuring: kills containers whose layer and anonymous volumes have outgrown it.
+"""Enforces `--storage-opt size` by measuring the disk usage of containers and killing those that exceed it.
 
-Sandboxes with too many cgroups are killed in the same way.
+The usage includes the writable layer and anonymous volumes. This module also kills a sandbox (a container that is
+privileged only inside its own user namespace) if it has created too many cgroups.
 """
 
 from __future__ import annotations

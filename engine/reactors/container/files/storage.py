@@ -69,7 +69,10 @@ class ContainerStorage:
             self._upload_ended.notify()
 
     async def wait_for_uploads(self, container_id: ContainerID) -> None:
-        """Wait until no upload writes to a starting container's layer. No further one begins during a start."""
+        """Wait until all `docker cp` uploads into a container have ended.
+
+        A container's start calls this. New uploads wait for the start to finish, so none can begin afterwards.
+        """
         while container_id in self._uploads:
             await self._upload_ended.next.wait()
 
@@ -88,7 +91,8 @@ class ContainerStorage:
         """Prepare every mount's source: mount volumes, and create missing bind sources.
 
         Raises:
-            Rejected: Docker runs the same service on one of the folders.
+            Rejected: A container of the same Compose service is running under Docker on one of the writable bind
+                sources. Two instances would damage the data.
         """
         await self.mounts.wait_for_data(state)
         for point in state.mounts:
@@ -123,11 +127,14 @@ class ContainerStorage:
             )
 
     async def unpack_image(self, chain: Sequence[ChainID]) -> None:
-        """Create the files of an image that a build has left packed."""
+        """Extract those layers of an image that are not yet unpacked on disk, which a build may have skipped."""
         await self._rootfs.unpack_lowers(chain)
 
     def sources(self, points: Iterable[MountPoint]) -> tuple[MountPoint, ...]:
-        """Return mounts with the paths that their volumes and images have in the data root."""
+        """Return the mounts with their host paths filled in.
+
+        Volumes and image mounts get the paths of their files below the engine's data root.
+        """
         return tuple(
             replace(point.in_data_root(self._data_root), lowers=self._rootfs.lowers(point.layers)) for point in points
         )
@@ -137,7 +144,10 @@ class ContainerStorage:
         await self._paths.ensure(point.source, create=False)
 
     async def create_sources(self, state: ContainerState) -> None:
-        """Create the sources that a start would create, so that a stopped container's tree can be mounted."""
+        """Create missing volume directories and bind sources, and unpack mounted images, as a start would.
+
+        `docker cp` needs them to access the files of a stopped container.
+        """
         await wait_for_restored_volumes(self._store, state)
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
@@ -149,9 +159,9 @@ class ContainerStorage:
                 await self.unpack_image(point.layers)
 
     def may_copy_up(self, command: CreateContainer, point: MountPoint, facts: RuleFacts) -> bool:
-        """Return whether a volume may have to be filled with the image's files (copy-up).
+        """Return whether the image's files may have to be copied into a volume of a new container (copy-up).
 
-        For most volumes the answer is no. The container can then be created in one commit instead of two.
+        For most volumes the answer is no. Creating the container then takes one write to the event log instead of two.
         """
         if not point.copy_up:
             return False

@@ -32,7 +32,10 @@ class ContainerTrees:
         self._files = files
 
     def uploading(self, container_id: ContainerID) -> AbstractAsyncContextManager[None]:
-        """Keep a container from starting. Enter it before the tree for `extract` is `mounted`."""
+        """Return a context manager that keeps a container from starting while `docker cp` copies files into it.
+
+        Enter it first, then enter `mounted`, and then call `extract`.
+        """
         return self._storage.uploading(container_id)
 
     async def extract(
@@ -44,7 +47,7 @@ class ContainerTrees:
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
     ) -> None:
-        """Unpack a tar into a directory of a tree that is `mounted`."""
+        """Unpack a tar archive into the directory `path` of a container. `root` must come from `mounted`."""
         await self._files.extract(
             root, path, archive, no_overwrite_dir_non_dir=no_overwrite_dir_non_dir, copy_uid_gid=copy_uid_gid
         )
@@ -61,7 +64,11 @@ class ContainerTrees:
 
     @asynccontextmanager
     async def mounted(self, state: ContainerState, path: str, *, generated_files: bool) -> AsyncIterator[FilesRoot]:
-        """Yield a container's tree for access to a path. The volumes of a stopped one are mounted meanwhile."""
+        """Yield a container's file system, including its mounts, so that the caller can read or write `path`.
+
+        If the container is stopped, its volumes are mounted for the duration of the block. With `generated_files`, the
+        result includes /etc/hosts, /etc/hostname and /etc/resolv.conf if they are at or below `path`.
+        """
         async with nullcontext() if state.pid else self._storage.mounts.mounted(state):
             root = await self.root(state, with_mounts=True)
             generated = self._generated_files(state, path) if generated_files else ()

@@ -1,7 +1,7 @@
-"""Connects a running container to a network, and disconnects it.
+"""Connects a running container to a network, and disconnects it (`docker network connect` and `disconnect`).
 
-The address is in the log together with the request (transactions.py). Then the kernel is changed. If this fails, the
-address is released.
+The container's IP address is reserved in the event log together with the request (transactions.py). This module then
+sets up the network interface. If that fails, the address is released.
 """
 
 from __future__ import annotations

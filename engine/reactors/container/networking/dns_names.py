@@ -1,4 +1,4 @@
-"""DNS names on networks: the zones of the resolver, and which container can query which."""
+"""Configures the engine's embedded DNS server: the names on each network, and the networks a container may query."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _ALL_ADDRESSES = frozenset({"0.0.0.0", "::"})  # noqa: S104 - nothing is bound h
 
 
 class DnsNames:
-    """Updates a network's zone when its endpoints change, and serves containers on user-defined networks."""
+    """Keeps the engine's embedded DNS server up to date with the container names on each user-defined network."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class DnsNames:
         self._is_rootless = settings.config.rootless
 
     async def follow(self, after: int) -> None:
-        """Keep every zone up to date."""
+        """Publish the DNS names of every network, and update them at each network event after position `after`."""
         for network in self._store.views.networks:
             with Bulkhead("names").contain():
                 self.publish(network)
@@ -77,7 +77,7 @@ class DnsNames:
                 self.publish(network)
 
     def share(self, records: Mapping[NetworkID, tuple[NameRecord, ...]]) -> None:
-        """Replace the names that the cluster adds to the zones: of services, and of containers on other nodes."""
+        """Replace the DNS records that come from the swarm: those of services and of containers on other nodes."""
         before, self._shared = self._shared, records
         for network_id in before.keys() | records.keys():
             if before.get(network_id) != records.get(network_id):
@@ -98,9 +98,11 @@ class DnsNames:
         return tuple(network.network_id for network in by_precedence(pairs))
 
     def is_served(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> bool:
-        """Whether a container uses the engine's resolver: on a user-defined network, or with an egress list on any.
+        """Return whether a container sends its DNS queries to the engine's embedded DNS server.
 
-        All containers of a rootless engine use it. Only the resolver reaches name servers on the host's loopback.
+        It does if it is on a user-defined network. On other networks, it does if it has an IP address and either has an
+        egress allow-list or runs under a rootless engine. In a rootless engine, only the embedded server can reach name
+        servers on the host's loopback interface.
         """
         has_address = any(endpoint.ipv4_address or endpoint.ipv6_address for endpoint in endpoints)
         on_any_network = self._is_rootless or egress_policy(state.host) is not None
@@ -111,22 +113,23 @@ class DnsNames:
         return NESTED_RESOLVER_ADDRESS if is_privileged_inside(state.host) else RESOLVER_ADDRESS
 
     def configured_upstreams(self, state: ContainerState) -> tuple[str, ...]:
-        """Return the name servers that a user configured, for the container or for all.
+        """Return the name servers from the container's `--dns` option, or else from the engine's `--dns` option.
 
-        They may be on the container's networks, which the host may not reach, so they are queried from there. Source:
-        moby libnetwork TransformForIntNS.
+        Such a server may be reachable only on one of the container's networks. So it is queried from the container's
+        network namespace, not from the host. Source: moby libnetwork TransformForIntNS.
         """
         configured = tuple(filter(None, state.host.dns or ())) or self._dns
         return tuple(address for address in configured if address not in (RESOLVER_ADDRESS, self.address(state)))
 
     def host_resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> ResolvConf:
-        """Return the host's file from which the container's is derived."""
+        """Return the host's resolv.conf, which is the basis for the container's resolv.conf."""
         return self._host.resolv_conf(reaches_loopback=self._asks_from_host(state, endpoints))
 
     async def name_servers(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> NameServers | None:
-        """Return the servers that a container gets from the host. Raises DriverError.
+        """Return the name servers that a container inherits from the host's resolv.conf. Raises DriverError.
 
-        None for one that has servers of its own, has another container's files, or reaches no server.
+        Return None if `--dns` is set, if the container uses `--network container:...`, or if it has no external
+        network.
         """
         mode = state.host.network_mode
         is_cut_off = mode == "none" or (mode != "host" and self._are_internal(endpoints))
@@ -163,7 +166,10 @@ class DnsNames:
         return all(network is not None and network.settings.internal for network in networks)
 
     def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> LinkAliases:
-        """Return the names that only this container has for others on these networks."""
+        """Return the DNS aliases that a container's `--link` options define on these networks.
+
+        For example, `--link postgres:db` maps `db` to `postgres`. Only this container can resolve the aliases.
+        """
         aliases: dict[NetworkID, dict[str, str]] = {}
         for attachment in state.networks:
             network = self._store.views.networks.lookup(attachment.network_id or attachment.name)
@@ -193,11 +199,14 @@ class DnsNames:
         await self._resolver.settle()
 
     def watch(self, container_id: ContainerID, pid: int) -> None:
-        """Keep serving a container that has started until it ends, even if the engine ends first."""
+        """Tell the embedded DNS server to answer a container's queries until process `pid` exits.
+
+        The server goes on answering even if the engine stops first.
+        """
         self._resolver.watch(container_id, pid)
 
     async def serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
-        """Serve a namespace with these endpoints, if it uses the engine's resolver."""
+        """Start answering DNS queries in a container's network namespace, if it uses the embedded DNS server."""
         if self.is_served(state, endpoints):
             await self._serve(state, netns_fd, endpoints)
 

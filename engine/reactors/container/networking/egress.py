@@ -1,4 +1,7 @@
-"""Applies the allow-lists of containers and build steps, and records what containers have tried."""
+"""Enforces egress allow-lists, which limit where containers and build steps may connect to.
+
+The connection attempts of containers are counted and recorded in the event log.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ COUNT_INTERVAL_S = 5.0
 
 
 class Egress:
-    """Calls the `EgressFilter` for containers that have a list, and does nothing for the others."""
+    """Enforces egress allow-lists, which limit a container's outgoing connections. Other containers are ignored."""
 
     def __init__(self, store: StateStore, facts: RuleFacts, egress_filter: EgressFilter) -> None:
         self._store = store
@@ -34,7 +37,10 @@ class Egress:
         self._is_needed = trio.Event()
 
     def check(self, host: HostConfig) -> None:
-        """Raise Rejected if a list cannot be enforced. The engine's options may have changed since the creation."""
+        """Raise Rejected if a container has an egress allow-list that this engine cannot enforce.
+
+        This is checked at each start, because the engine's options may have changed since the container was created.
+        """
         store = self._store
         facts = self._facts
         check_egress(
@@ -42,7 +48,10 @@ class Egress:
         )
 
     async def restrict(self, state: ContainerState, joins: Sequence[Join]) -> None:
-        """Apply a container's list to endpoints, before they are joined. Raises Rejected and DriverError."""
+        """Install a container's egress allow-list for the network connections in `joins`, if it has such a list.
+
+        Call this before the container is connected. Raises Rejected and DriverError.
+        """
         policy = egress_policy(state.host)
         if policy is None or not joins:
             return
@@ -53,7 +62,10 @@ class Egress:
         await self._filter.restrict(state.container_id, replace(policy, is_revised=state.is_egress_revised), joins)
 
     async def revise(self, state: ContainerState, entries: str, names: DnsNames) -> None:
-        """Give a running container another list, in the firewall and the resolver. Idempotent. Raises DriverError."""
+        """Replace the egress allow-list of a running container with `entries`, in the firewall and the DNS server.
+
+        Idempotent. Raises DriverError.
+        """
         policy = replace(parse_policy((entries,)), is_revised=True)
         await self._record(state, final=True)
         await self._filter.revise(state.container_id, policy)
@@ -68,7 +80,10 @@ class Egress:
             await self._filter.leave(state.container_id, joins)
 
     async def finish(self, state: ContainerState) -> None:
-        """Record the last counts of a run that has ended, and remove its rules. Idempotent. Raises DriverError."""
+        """Record the final counts of a stopped container's outgoing connection attempts, and remove its egress rules.
+
+        This does nothing for a container without an egress allow-list. Idempotent. Raises DriverError.
+        """
         if egress_policy(state.host) is not None:
             self._restricted.discard(state.container_id)
             if state.alive:
@@ -76,7 +91,7 @@ class Egress:
             await self._filter.release(state.container_id)
 
     async def record_periodically(self) -> None:
-        """Record the counts of running containers, until cancelled."""
+        """Record the connection attempts of containers with an egress allow-list every few seconds, forever."""
         bulkhead = Bulkhead("egress")
         while True:
             while not self._restricted:

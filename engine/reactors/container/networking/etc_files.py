@@ -21,7 +21,7 @@ from engine.reactors.settings import LiveSettings
 
 
 class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
-    """Paths of the three files on the host."""
+    """The host paths of the files that are mounted as a container's /etc/hosts, /etc/hostname and /etc/resolv.conf."""
 
     hosts: str
     hostname: str
@@ -29,7 +29,7 @@ class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EtcFiles:
-    """Renders and writes the files."""
+    """Generates and updates the /etc/hosts, /etc/hostname and /etc/resolv.conf of containers."""
 
     def __init__(
         self,
@@ -48,13 +48,16 @@ class EtcFiles:
         self._legacy_links = legacy_links
 
     def folder(self, state: ContainerState) -> str:
-        """Return the container's own folder."""
+        """Return the host directory in which the engine stores a container's generated files and its log."""
         return self._folders.path(state.container_id)
 
     async def write(
         self, state: ContainerState, endpoints: Sequence[Endpoint], servers: render.NameServers | None
     ) -> EtcPaths:
-        """Render and write the files for this start. A container that shares another's network shares its files."""
+        """Write /etc/hosts, /etc/hostname and /etc/resolv.conf for a starting container, and return their host paths.
+
+        With `--network container:NAME`, the paths of that other container's files are returned instead.
+        """
         mode = state.host.network_mode
         if mode.startswith("container:"):
             # The folder also contains the log of the container's own output.
@@ -71,7 +74,10 @@ class EtcFiles:
         return EtcPaths(hosts=f"{folder}/hosts", hostname=f"{folder}/hostname", resolv_conf=f"{folder}/resolv.conf")
 
     async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
-        """Change the files of a running container from its current endpoints to these. Its own edits stay. Idempotent.
+        """Update a running container's /etc/hosts and /etc/resolv.conf after a network connect or disconnect.
+
+        `state` has the old endpoints, and `endpoints` the new ones. Edits that the container made to these files are
+        preserved. Idempotent.
 
         Raises:
             DriverError: A file cannot be edited.

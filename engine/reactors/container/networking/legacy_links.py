@@ -1,10 +1,11 @@
-"""Legacy links (`--link`): what a container on the default bridge gets from its linked containers.
+"""Implements legacy links (`--link`) between containers on the default bridge.
 
-These are their variables, lines in /etc/hosts, and open ports with `--icc=false`. The last two are updated when a
-linked container gets another address while the linking one runs.
+A container that links to another gets environment variables and a line in /etc/hosts for it. With `--icc=false`, it
+also gets access to the other's exposed ports. The line and the port rules are updated when the linked container gets a
+new address.
 
-Addresses are read from the bridge's leases, not from containers. A lease exists before its start has an outcome, so of
-two concurrent starts the later one sees the address of the earlier one.
+Addresses are read from the bridge's address reservations, not from container states. A reservation exists before a
+start has finished. So if two containers start concurrently, the later one sees the address of the earlier one.
 
 Source: moby daemon/container_operations_unix.go.
 """
@@ -32,7 +33,7 @@ logger = logging.getLogger("ishmael.lifecycle")
 
 
 class LegacyLinks:
-    """Checks a container's links, and computes and updates what they give it."""
+    """Implements `--link` on the default bridge: environment variables, /etc/hosts entries and firewall openings."""
 
     def __init__(
         self, store: StateStore, folders: ContainerFolders, sandboxes: Sandboxes, *, with_variables: bool
@@ -57,9 +58,9 @@ class LegacyLinks:
                 raise Rejected(Reason.SYSTEM, message)
 
     def variables(self, state: ContainerState) -> tuple[str, ...]:
-        """Return the variables for the running linked containers.
+        """Return the environment variables that a container gets from the running containers it links to (`--link`).
 
-        They are secret, so they are computed for every process and not stored.
+        They may contain secrets, so they are computed for every new process and never stored.
         """
         env: list[str] = []
         for link in state.links if self._with_variables else ():
@@ -71,13 +72,17 @@ class LegacyLinks:
         return tuple(env)
 
     def hosts_records(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> tuple[tuple[str, str], ...]:
-        """Return (address, names) for the container's own /etc/hosts."""
+        """Return the /etc/hosts entries, as (address, names), for the containers that this container links to."""
         if not self._on_bridge(endpoints):
             return ()
         return tuple(record for link in state.links for record in self._hosts_records_of(link))
 
     def with_open_ports(self, state: ContainerState, planned: Sequence[Join]) -> tuple[Join, ...]:
-        """Return the joins, with the exposed ports of linked containers added to the one to the default bridge."""
+        """Return `planned` with the firewall openings that a container's `--link` options need.
+
+        `planned` has one `Join` for each network of the container. The one for the default bridge gets the exposed
+        ports of the linked containers. The others are unchanged.
+        """
         bridge = self._store.views.networks.named("bridge")
         openings = tuple(opening for link in state.links if (opening := self._exposed_ports(link)) is not None)
         return tuple(
@@ -103,7 +108,7 @@ class LegacyLinks:
                 await self._sandboxes.open_between(join)
 
     async def unlinked(self, state: ContainerState, alias: str) -> None:
-        """Close the ports of a removed link and forget its name, if the container runs."""
+        """Remove a `--link` from a running container: block the link's ports, and drop it from /etc/hosts."""
         try:
             await self.update_open_ports(state)
             await self._folders.edit(state.container_id, "hosts", lambda text: relinked(text, alias, ()))
@@ -111,7 +116,7 @@ class LegacyLinks:
             logger.warning("a removed link of %s stays until it stops: %s", state.name, error.message)
 
     async def update_linking_containers(self, state: ContainerState) -> None:
-        """Update all containers that link to this one, because it has an address on the bridge."""
+        """Update /etc/hosts and the firewall rules of containers that link to this one, with its new address."""
         for owner, link in self._store.views.containers.linking_to(state.container_id):
             records = self._hosts_records_of(link)
             if not records or not (owner.alive or owner.starting):

@@ -1,4 +1,4 @@
-"""Lets running containers follow the host's name servers, which a VPN or DHCP may change at any time."""
+"""Updates the DNS settings of running containers when the host's name servers change, as with a VPN or DHCP."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class NameServerReactor:
         self._resolver = resolver
 
     async def run(self, _after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow the host until cancelled."""
+        """Watch the host's resolv.conf until cancelled, and pass changed name servers on to running containers."""
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "name servers", partial(self._follow_host, KeyedTasks(nursery)))
             task_status.started()

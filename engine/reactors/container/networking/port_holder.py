@@ -1,6 +1,7 @@
-"""Holds the published ports of containers that end, so that clients wait for their successors.
+"""Holds the published ports of a stopping container for a short time, while it is restarted or replaced.
 
-A hold ends by itself, so a crash leaves nothing to clean up. It is optional: a failure never prevents a stop.
+During a hold, new connections wait for the next container instead of being refused. A hold expires by itself, so a
+crash leaves nothing to clean up. A failure to hold the ports never prevents a stop.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ NAME = "lifecycle"
 
 
 class PortHolder:
-    """Places the holds that planning/container/port_holds.py decides."""
+    """Makes new connections to a stopping container's published ports wait for its replacement instead of failing.
+
+    planning/container/port_holds.py decides which ports are held in this way, and for how long.
+    """
 
     def __init__(self, store: StateStore, settings: LiveSettings, sandboxes: Sandboxes) -> None:
         self._store = store
@@ -31,9 +35,10 @@ class PortHolder:
 
     @asynccontextmanager
     async def around_signal(self, state: ContainerState) -> AsyncIterator[None]:
-        """Hold a container's published ports, then run the block, which sends it a stop or kill signal.
+        """Hold a container's published ports, then run the block, in which the caller sends the stop or kill signal.
 
-        The hold is recorded in the log only after the block, so that a slow disk does not delay the signal.
+        While ports are held, new connections wait for a replacement container instead of failing. The hold is written
+        to the event log only after the block, so that a slow disk does not delay the signal.
         """
         reports = await self._place(state, hold_before_signal(state, self._settings.config, self._store.clock.now_ns()))
         yield
@@ -42,7 +47,10 @@ class PortHolder:
             await log_failure(report, f"cannot record that the ports of {state.name} are held")
 
     async def at_exit(self, state: ContainerState, exited: Exit) -> tuple[ReportPortsHeld, ...]:
-        """Hold the ports of a container that has ended. Return the reports, which the caller commits with the exit."""
+        """Make new connections to an exited container's published ports wait for a replacement, if one is expected.
+
+        Return the commands that record this. The caller commits them together with the exit.
+        """
         now_ns = self._store.clock.now_ns()
         hold = hold_at_exit(
             state, self._settings.config, now_ns, exit_code=exited.exit_code, exited_at=exited.finished_at_ns

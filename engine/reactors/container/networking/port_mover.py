@@ -1,7 +1,8 @@
-"""Keeps the published ports of a running container on the endpoint that has its default route.
+"""Moves a running container's published ports when its default route changes to another network.
 
-Replies leave by that route, so a host with strict reverse-path filtering would drop those of another endpoint. A move
-is a part of a connect or disconnect, and is repeated with it after a crash. Source: moby libnetwork/endpoint.go.
+Replies leave the container by the default route. If the requests arrived on another network, a host with strict
+reverse-path filtering would drop the replies. The move is part of `docker network connect` or `disconnect`, and is
+repeated with that operation after a crash. Source: moby libnetwork/endpoint.go.
 """
 
 from __future__ import annotations
@@ -84,9 +85,10 @@ class PortMover:
         return (replace(unpublished, port_endpoint=gateway.endpoint.endpoint_id, ports=ports),)
 
     async def abandon(self, state: ContainerState, leaving: Sequence[Join]) -> None:
-        """Close the published ports on the remaining endpoints, if the endpoint that carries them is among `leaving`.
+        """Remove a container's port rules from its other networks when it leaves the network with its published ports.
 
-        This cannot wait for the next move of the ports, because there may be no other endpoint to move them to.
+        `leaving` describes the networks that it leaves. If none of them has the published ports, nothing happens. This
+        cleanup cannot be left to `follow`, because there may be no network to move the ports to.
         """
         if any(join.ports for join in leaving):
             for join in joins_of(state, self._store.views.networks):

@@ -113,7 +113,10 @@ class ContainerNetwork:
         return await self._process_table.port_user(port.host_port, port.protocol, [port.host_ip])
 
     async def join(self, state: ContainerState, netns_fd: int, planned: Sequence[Join]) -> None:
-        """Give a namespace these endpoints, with their ports. Raises DriverError or Rejected."""
+        """Create the interfaces and published ports that `planned` describes for a container's network namespace.
+
+        Raises DriverError or Rejected.
+        """
         began = trio.current_time()
         await self.egress.restrict(state, planned)
         await self.sandboxes.join(state.container_id, netns_fd, planned)
@@ -125,7 +128,10 @@ class ContainerNetwork:
     def plan_joins(
         self, state: ContainerState, endpoints: Sequence[Endpoint], ports: tuple[PublishedPort, ...]
     ) -> tuple[Join, ...]:
-        """Return the joins for a start with these endpoints, including the ports that legacy links open."""
+        """Return a `Join` for each network of a starting container, which tells the driver how to connect it.
+
+        The result includes the firewall openings that the container's `--link` options need.
+        """
         return self.legacy_links.with_open_ports(
             state, joins(endpoints, state.networks, ports, self._networks, name=state.name)
         )
@@ -133,7 +139,10 @@ class ContainerNetwork:
     async def connect(
         self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint], planned: Sequence[Join]
     ) -> None:
-        """Join a new namespace to its networks, and serve names in it. Raises DriverError."""
+        """Connect a starting container's network namespace to its networks, and set up DNS and load balancing in it.
+
+        Raises DriverError.
+        """
         began = trio.current_time()
         if planned:
             await self.join(state, netns_fd, planned)
@@ -146,13 +155,16 @@ class ContainerNetwork:
         self._observe("allocate", began)
 
     async def balance(self, netns_fd: int, endpoints: Sequence[Endpoint]) -> Mapping[str, tuple[str, ...]]:
-        """Give a new namespace the virtual addresses of its networks, and return them. Raises DriverError."""
+        """Set up load balancing for the virtual IPs of swarm services in a new network namespace.
+
+        Return the backend addresses by virtual IP, for the networks of `endpoints`. Raises DriverError.
+        """
         if vips := self._vips_of(endpoints):
             await self._swarm().overlays.balance(netns_fd, vips)
         return vips
 
     async def rebalance(self) -> dict[str, str]:
-        """Bring the virtual addresses of all running containers up to date.
+        """Update the load-balancing rules for the virtual IPs of swarm services in all running containers.
 
         Returns:
             Error messages by the name of the container whose rules could not be changed.
@@ -192,11 +204,11 @@ class ContainerNetwork:
         }
 
     async def disconnect(self, container_id: ContainerID, planned: Sequence[Join], *, sandbox_gone: bool) -> None:
-        """Release everything that the joins allocated. Idempotent.
+        """Disconnect a container from its networks, and stop answering its DNS queries. Idempotent.
 
         Args:
             container_id: The container that owns the namespace.
-            planned: The container's joins.
+            planned: The network connections to remove, one for each network.
             sandbox_gone: Whether no process keeps the namespace alive.
 
         Raises:

@@ -1,7 +1,7 @@
-"""Reads the output of a process in the engine itself: of health checks and build steps.
+"""Captures the output of health checks and build steps, which the engine reads itself.
 
-The copier writes the output to a socket pair instead of a client's connection. It is attached before the process
-starts, so no output is missed.
+The copier, which forwards container output, normally writes to a client's connection. Here it writes to a socket pair
+instead. The socket is attached before the process starts, so no output is missed.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ async def run_attached(
         container_id: The id of the container or build step.
         run: Starts the process and waits for its end.
         read: Reads the output until the socket's end.
-        exec_id: "" for the main process.
+        exec_id: The id of the exec whose output is read; "" for the container's main process.
         multiplexed: Whether the output has Docker's 8-byte frame headers.
         stdin: Whether what `read` writes to the socket is the input of the process.
         drain_s: How long to wait for the end of the output after the process has ended.
 
     Raises:
-        DriverError: That of `run`, or the output could not be attached.
+        DriverError: `run` raised it, or the output could not be attached.
     """
     engine_end, copier_end = socket.socketpair()
     engine_end.setblocking(False)

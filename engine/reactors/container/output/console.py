@@ -28,7 +28,10 @@ class AttachOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Consoles:
-    """Hands sockets to the copier, so that no output passes through the engine. Methods raise DriverError."""
+    """Attaches clients to the stdio of containers and execs. Methods raise DriverError.
+
+    The client's socket is handed to the supervisor's output copier, so no output passes through the engine process.
+    """
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
@@ -36,7 +39,11 @@ class Consoles:
     async def attach(
         self, container_id: ContainerID, run: int, options: AttachOptions, fd: int, early_input: bytes
     ) -> StreamEnd:
-        """Attach a socket to a run of a container, or with 0 to its next run, until either side ends."""
+        """Connect the client socket `fd` to a container's stdio, and return when the client or the container ends.
+
+        `run` says which start of the container is meant; 0 means the next one. `early_input` is input that has already
+        been read from the socket.
+        """
         return await self._streams.attach(
             container_id,
             fd,

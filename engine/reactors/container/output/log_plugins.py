@@ -37,7 +37,9 @@ class _Capabilities(Answer, frozen=True):
 
 
 class LogPlugins:
-    """The engine's side of the log plugin protocol. Call `begin` before the first start.
+    """Calls Docker logging plugins to start and stop logging, and to read logs.
+
+    Call `begin` once before any container is started.
 
     Args:
         built_in: The names of the log drivers that are not plugins.
@@ -63,7 +65,9 @@ class LogPlugins:
 
     @asynccontextmanager
     async def piped(self, state: ContainerState, log: LogSpec) -> AsyncIterator[LogSpec]:
-        """Surround the start of a process, and yield its log with the plugin's pipe, if any.
+        """Tell a container's logging plugin to start logging, and yield `log` with the pipe that the plugin reads.
+
+        Start the container's process inside the block. If the log driver is not a plugin, `log` is yielded unchanged.
 
         Raises:
             DriverError: The plugin is missing, or refuses to start logging.
@@ -82,7 +86,10 @@ class LogPlugins:
             yield replace(log, pipe=pipe)
 
     async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
-        """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises DriverError."""
+        """Return a generator that reads a container's log entries from its logging plugin, in batches.
+
+        Return None if the log driver is not a plugin, or if the plugin does not support reading. Raises DriverError.
+        """
         if self.has_plugin(state):
             name = state.host.log_config.type
             with suppress(PluginRefused):

@@ -1,6 +1,6 @@
-"""The data about a container for its log driver, and the file that the driver writes.
+"""Builds the settings that a container's log driver needs, and locates the container's log file.
 
-It includes the decrypted environment, which is passed to the driver in memory and never stored.
+The settings include the container's decrypted environment. It is passed to the driver in memory and never stored.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from engine.lib.gocompat.rfc3339 import fixed_time_of
 
 
 def log_spec(state: ContainerState, *, env: tuple[str, ...], folder: str, hostname: str) -> LogSpec:
-    """Return the log configuration of a run. `folder` is the container's own, and `hostname` is this host's."""
+    """Return the settings and container details that the log driver needs when a container starts.
+
+    `folder` is the container's directory on the host, where log files are written. `hostname` is the name of the host.
+    """
     log = state.host.log_config
     cached = reads_from_cache(log)
     file = log_file(log.type, cached=cached, folder=folder, container_id=state.container_id)

@@ -1,7 +1,7 @@
-"""Compresses layers that were created here for registries, once, and records the result.
+"""Compresses locally built layers for a push, and remembers the result so that each is compressed only once.
 
-The log records the compressed blob with the image, so that it is kept as long as a pushed image with that layer exists
-(docs/internals/decisions/0011-compressed-once.md).
+The event log records the compressed blob with the image. The blob is kept as long as a pushed image with that layer
+exists (docs/internals/decisions/0011-compressed-once.md).
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ class Compression:
         self._limiter = trio.CapacityLimiter(4)
 
     async def blob_to_push(self, layer: VerifiedLayer, image_id: ImageID, hold: Hold, cause: Cause) -> VerifiedLayer:
-        """Return the blob to push for a layer of an image, and hold it.
+        """Return a layer in the compressed form in which it is pushed.
 
-        It is the layer's own blob if that is compressed. If the image is removed in the meantime, the blob is discarded
-        after the hold.
+        A layer that is already compressed is returned unchanged. Otherwise a compressed blob is reused or created,
+        recorded with the image, and added to `hold`, which protects it from garbage collection. If the image is removed
+        meanwhile, the blob is deleted when `hold` ends.
         """
         if layer.blob.media_type not in UNCOMPRESSED:
             return layer

@@ -1,6 +1,7 @@
-"""Discards unused content: first records it, then renames it into the trash.
+"""Deletes unused image blobs and layers by moving them to the engine's trash directory.
 
-If the disk is full, the log may have no space: then the content is discarded first and recorded afterwards.
+The deletion is normally recorded in the event log first. If the disk is too full for that, the files are deleted first
+and the event is written afterwards.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ class Discarder:
         self._layers = layers
 
     async def discard(self, why: str, blobs: Sequence[Digest], layers: Sequence[ChainID] = ()) -> int:
-        """Discard content, and return the number of items. Those that fail are left for the next time."""
+        """Delete blobs and layers, record the reason `why` in the event log, and return how many were deleted.
+
+        One that cannot be deleted is left for the next garbage collection.
+        """
         if not (blobs or layers):
             return 0
         decision = DiscardContent(why=why, blobs=tuple(blobs), layers=tuple(layers))
@@ -42,7 +46,10 @@ class Discarder:
         return count
 
     async def discard_partial(self, blobs: Sequence[Digest]) -> None:
-        """Discard the partial data of complete blobs. Nothing is lost, so this is not recorded."""
+        """Delete leftover partial downloads of blobs that are now stored completely.
+
+        No data is lost, so no event is recorded.
+        """
         for digest in blobs:
             await _succeeds(self._blobs.discard_partial(digest))
 

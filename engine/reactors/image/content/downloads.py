@@ -1,12 +1,13 @@
-"""Downloads blobs, each only once at a time from a registry, even if several pulls need it.
+"""Downloads blobs from registries. Concurrent pulls that need the same blob from one registry share a download.
 
-Registries do not share downloads, because any of them can name a blob and then send it arbitrarily slowly.
+Pulls from different registries never share one. Otherwise a malicious registry could stall other pulls by listing their
+blob and sending it very slowly.
 
 A download is cancelled when the last pull that needs it has ended. A large blob is fetched in ranges (ranges.py).
 
-An interrupted stream continues with a Range request, also in the next pull after a failure or a crash. If a blob that
-was received in parts has the wrong digest, it is fetched once more as a whole. If a mirror cannot deliver it, the
-next mirror or the registry is asked.
+An interrupted download resumes with a Range request, even in a later pull after a failure or a crash. If a blob that
+was received in parts has the wrong digest, it is fetched once more as a whole. If a mirror cannot deliver it, the next
+mirror or the registry is asked.
 """
 
 from __future__ import annotations
@@ -49,13 +50,14 @@ class Phase(enum.Enum):
 
 
 class Download:
-    """A download in progress, which its watchers read.
+    """The state of one blob download, which several pulls may be waiting for.
 
     Attributes:
         received: The bytes received so far.
         retry_in_s: The delay before the next attempt, in the phase RETRYING.
         watchers: The number of tasks that need the blob.
-        owns_partial: It continues and keeps the partial blob, which only one download of a digest can do at a time.
+        owns_partial: Whether this download resumes, and writes to, the blob's partial file on disk. If a blob is
+            downloaded from several registries at once, only the first download does.
     """
 
     def __init__(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> None:
@@ -101,13 +103,13 @@ class Download:
 
 
 class Downloads:
-    """The engine's shared downloads. `run` must be running before `fetching` is used.
+    """Downloads blobs, and lets concurrent pulls share a download. Start `run` before calling other async methods.
 
     Args:
         registry: The source of blobs.
         blobs: The store that receives the blobs.
-        parallel: The limit of concurrent downloads of layers from each registry; 0 for none.
-        attempts: For each blob.
+        parallel: The maximum number of concurrent layer downloads from each registry; 0 for no limit.
+        attempts: How often the download of a blob is tried.
         retry_step_s: Added to the delay before each further attempt.
     """
 
@@ -124,7 +126,7 @@ class Downloads:
         self._nursery: trio.Nursery | None = None
 
     def configure(self, *, parallel: int, attempts: int) -> None:
-        """Change the limits from now on."""
+        """Set the number of concurrent downloads per registry (0: no limit), and the number of attempts per blob."""
         self._limiters.resize(parallel or UNLIMITED)
         self._attempts = max(attempts, 1)
 
@@ -145,8 +147,9 @@ class Downloads:
     ) -> None:
         """Download a blob, or join a download of it that is in progress, and return when the blob is stored.
 
-        `watch` is called to wait for the download, and must raise its error. If a joined download fails that had
-        another reference, descriptor or credentials, this tries again.
+        `watch` receives the `Download`. It must wait for the end, and raise the download's error if there is one. A
+        download that another pull began may fail because of that pull's reference, descriptor or credentials. If these
+        differ from the caller's, the download is tried again.
 
         Raises:
             DriverError: The download with the caller's own arguments has failed.
@@ -164,7 +167,10 @@ class Downloads:
     async def fetching(
         self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None, *, is_layer: bool = True
     ) -> AsyncIterator[Download]:
-        """Watch the download of a blob, and start it if necessary. It continues while any task is in such a block."""
+        """Yield the running download of a blob, starting one if there is none.
+
+        Several tasks can share the download. It is cancelled when the last of them leaves its `async with` block.
+        """
         download = self._in_progress.get(descriptor.digest, {}).get(reference.domain)
         if download is None:
             download = self._begin(Download(reference, descriptor, credentials), is_layer)

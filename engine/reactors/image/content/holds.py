@@ -1,8 +1,8 @@
-"""Protects blobs and layers that a task reads, or is about to name in the log, from being discarded.
+"""Protects image blobs and layers from garbage collection while an operation, such as a pull, is using them.
 
-A removal checks the holds and discards under one lock. Content that was spared because of a hold is checked again when
-the hold ends. Holds are in memory only, because a crash ends all holders. Content that must survive a crash is leased
-(transfers.py).
+The operation adds them to a `Hold`. Deletion checks the holds under a lock, and skips held content. That content is
+checked again when its hold ends. Holds exist only in memory. Content that must survive a crash is protected by a lease
+in the event log instead (transfers.py).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from engine.lib.concurrency.waiting import Notifier
 
 
 class Hold:
-    """The held content of one transfer."""
+    """The blobs and layers that one operation, such as a pull, protects from garbage collection while it runs."""
 
     def __init__(self, holds: Holds) -> None:
         self._holds = holds
@@ -27,9 +27,10 @@ class Hold:
         self.layers: list[ChainID] = []
 
     async def add(self, blobs: Iterable[Digest] = (), layers: Iterable[ChainID] = ()) -> None:
-        """Protect this content from now on.
+        """Protect these blobs and layers from garbage collection until this hold ends.
 
-        This waits while a removal is discarding, so hold content first, and then look for it.
+        This waits for a deletion in progress, which may delete them. So call this first, and only then check whether
+        they exist.
         """
         blobs = tuple(blobs)
         layers = tuple(layers)
@@ -42,7 +43,7 @@ class Hold:
 
 
 class Holds:
-    """The reference counts of all held content."""
+    """Counts, for each blob and layer, how many running operations protect it from garbage collection."""
 
     def __init__(self) -> None:
         self.lock = trio.Lock()
@@ -66,30 +67,38 @@ class Holds:
                         self.request_collection()
 
     def has_image(self, image_id: str) -> bool:
-        """Return whether a task holds an image, whose id is the digest of its configuration blob."""
+        """Return whether a running operation protects an image from deletion.
+
+        This looks for the image's configuration blob, whose digest is the image id.
+        """
         return f"blob {image_id}" in self.counts
 
     def request_collection(self) -> None:
-        """Note that content may have become unused: that of an ended lease, or content spared because of a hold."""
+        """Ask for a garbage collection, because some blobs or layers may have become unused."""
         self._is_collection_due = True
         self._collection_requests.notify()
 
     async def wait_until_collection_is_due(self) -> None:
-        """Wait until there may be unused content."""
+        """Wait until a garbage collection of blobs and layers has been requested, and reset that request."""
         while not self._is_collection_due:
             await self._collection_requests.next.wait()
         self._is_collection_due = False
         self._spared.intersection_update(self.counts)
 
     def spare_blob(self, digest: Digest, besides: Hold | None = None) -> bool:
-        """Return whether an unused blob must be kept, because a hold other than `besides` has it.
+        """Return whether an otherwise unused blob must be kept, because a running operation still protects it.
 
-        If so, a collection is due when the last such hold ends.
+        The caller's own hold, `besides`, does not count. If the result is True, a garbage collection is requested as
+        soon as nothing protects the blob any more.
         """
         return self._spare(f"blob {digest}", besides.blobs.count(digest) if besides is not None else 0)
 
     def spare_layer(self, chain_id: ChainID, besides: Hold | None = None) -> bool:
-        """Like `spare_blob`, for a layer."""
+        """Return whether an otherwise unused layer must be kept, because a running operation still protects it.
+
+        The caller's own hold, `besides`, does not count. If the result is True, a garbage collection is requested as
+        soon as nothing protects the layer any more.
+        """
         return self._spare(f"layer {chain_id}", besides.layers.count(chain_id) if besides is not None else 0)
 
     def _spare(self, key: str, ignored_count: int) -> bool:

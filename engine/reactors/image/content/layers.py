@@ -1,7 +1,7 @@
-"""The layers of one pull: looked up or fetched, unpacked on top of each other, and reported line by line.
+"""Downloads and unpacks the missing layers of a pull, and sends progress messages for each layer.
 
-Downloads run concurrently and are unpacked while they arrive. A layer is requested from the layer store after its
-parent was, and the store keeps that order.
+The layers are downloaded concurrently, and unpacked while they arrive. Each layer is handed to the layer store after
+its parent, and the store completes them in that order.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PROGRESS_INTERVAL_S = 0.1
 
 
 class LayerSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One layer of a future image: the blob according to the manifest, and its expected contents."""
+    """A layer that is to be stored: its blob from the manifest, its expected DiffID, and its place in the image."""
 
     blob: Descriptor
     diff_id: DiffID
@@ -48,7 +48,7 @@ def layer_specs(blobs: Sequence[Descriptor], diff_ids: Sequence[DiffID]) -> tupl
 
 
 class LayerFetch:
-    """Fetches the layers of one image. `run` once."""
+    """Downloads and unpacks the layers of one image. Use a new instance for each call of `run`."""
 
     def __init__(
         self,
@@ -167,7 +167,10 @@ def _status_text(download: Download) -> str:
 
 @asynccontextmanager
 async def progress_of(identifier: str, action: str, emit: Emit) -> AsyncIterator[Progress]:
-    """Yield a progress callback for a driver. Its values are reported from time to time, and once at the end."""
+    """Yield a callback `(done, total)` that turns a driver's progress into progress messages for the client.
+
+    The latest values are sent to `emit` every `PROGRESS_INTERVAL_S` if they have changed, and once more at the end.
+    """
     latest: tuple[int, int] | None = None
     reported: tuple[int, int] | None = None
 

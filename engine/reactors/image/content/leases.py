@@ -1,8 +1,7 @@
-"""Leases: content of failed or interrupted pulls that is kept for the next attempt.
+"""Manages leases, which keep the blobs and layers of a failed or interrupted pull for the next attempt.
 
-A lease is a fold of its transfer's events. This module decides when it ends. That is an event
-(`transfer.lease_released`) before anything is discarded: a later transfer of the same reference has ended, a prune
-releases it, or it has expired.
+A lease is part of the transfer's state in the event log. It ends when a later transfer of the same image reference
+ends, when a prune runs, or when it expires. The end is recorded (`transfer.lease_released`) before any file is deleted.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from engine.eventlog.store import StateStore
 
 
 def transfers(store: StateStore) -> Iterator[TransferState]:
-    """Yield the transfers that are open or keep content."""
+    """Yield the image transfers, such as pulls, that are running, or that failed and keep files for a retry."""
     for transfer_id in store.log.live(TRANSFER):
         yield store.log.state(TRANSFER, transfer_id)
 
@@ -29,7 +28,11 @@ def interrupted(store: StateStore) -> tuple[TransferState, ...]:
 
 
 def superseded(store: StateStore, kind: str, reference: str) -> tuple[ReleaseLease, ...]:
-    """Return the commands that release earlier leases of a reference, for the end of a later transfer."""
+    """Return the commands that stop keeping the files of earlier failed transfers of the same kind and reference.
+
+    Commit them when a new transfer ends. For example, a finished pull of `alpine` makes the partial downloads of an
+    earlier failed pull of `alpine` unnecessary.
+    """
     reason = f"a later {kind} of {reference} has ended"
     return tuple(
         ReleaseLease(transfer_id=state.transfer_id, reason=reason)
@@ -39,7 +42,10 @@ def superseded(store: StateStore, kind: str, reference: str) -> tuple[ReleaseLea
 
 
 def needless(store: StateStore, kind: str) -> tuple[ReleaseLease, ...]:
-    """Return the commands that release leases whose layers now belong to images."""
+    """Return the commands that stop keeping the files of failed transfers whose layers all belong to images by now.
+
+    Only transfers of this `kind`, such as "load", are considered.
+    """
     stored = store.views.images.layers.keys()
     return tuple(
         ReleaseLease(transfer_id=state.transfer_id, reason=f"a later {kind} has fetched the content that it kept")
@@ -49,7 +55,11 @@ def needless(store: StateStore, kind: str) -> tuple[ReleaseLease, ...]:
 
 
 async def release(store: StateStore, reason: str, cause: Cause, *, until_ns: int | None = None) -> int:
-    """Release all leases, or those that expire by `until_ns`, and return their number. Nothing is discarded yet."""
+    """Stop keeping the files of failed image transfers for a retry, and return the number of these transfers.
+
+    With `until_ns`, this affects only transfers whose lease expires by that time. The files themselves are deleted by
+    the next garbage collection.
+    """
     expired = [state for state in interrupted(store) if until_ns is None or state.kept_until <= until_ns]
     if expired:
         commands = [ReleaseLease(transfer_id=state.transfer_id, reason=reason) for state in expired]
@@ -58,9 +68,10 @@ async def release(store: StateStore, reason: str, cause: Cause, *, until_ns: int
 
 
 def needed(store: StateStore, given_up: Collection[str] = ()) -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers that must stay on the disk: those that are `used`, and those that undo keeps.
+    """Return the blobs and layers that garbage collection must not delete.
 
-    The records of removed images with the ids `given_up` are ignored.
+    They belong to images, containers or unfinished transfers, or to removed objects that `docker undo` can restore.
+    `given_up` has the ids of undo records whose images no longer count.
     """
     kept = store.views.kept
     kept_blobs = kept.blobs.copy()
@@ -74,7 +85,7 @@ def needed(store: StateStore, given_up: Collection[str] = ()) -> tuple[frozenset
 
 
 def used(store: StateStore) -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers that images, containers and leases need."""
+    """Return the blobs and layers that belong to images, to containers, or to running or failed image transfers."""
     views = store.views
     blobs, layers = content.used((), (), transfers(store))
     return blobs.union(views.images.blobs), layers.union(views.images.layers, views.containers.layers)

@@ -32,7 +32,7 @@ def has_same_blobs(recorded: Sequence[ImageLayer], layers: Sequence[StoredLayer]
 
 
 class RecordedLayers:
-    """Turns the layers in the log into verified ones."""
+    """Verifies that the blob which the event log lists for an image layer really has that layer's content."""
 
     def __init__(self, images: Images, layers: LayerStore) -> None:
         self._images = images
@@ -41,20 +41,23 @@ class RecordedLayers:
     async def all_verified(
         self, layers: Sequence[ImageLayer], hold: Hold, *, may_replace: bool = True
     ) -> tuple[StoredLayer, ...]:
-        """Like `verified`, for the layers of an image."""
+        """Check that the blob of each layer matches the layer's DiffID, and return the verified layers.
+
+        `verified` describes the arguments and errors.
+        """
         return tuple([await self.verified(layer, hold, may_replace=may_replace) for layer in layers])
 
     async def verified(self, layer: ImageLayer, hold: Hold, *, may_replace: bool = True) -> StoredLayer:
-        """Return a layer with a blob that has its DiffID.
+        """Check that a layer's blob matches its DiffID (the digest of the uncompressed content), and return the layer.
 
         Args:
-            layer: What the log says.
-            hold: Keeps the blob.
-            may_replace: If the recorded blob is false, take that of another image. An index does not allow that,
-                because it names the blobs through its manifests.
+            layer: The layer as the event log records it.
+            hold: Protects the blob from garbage collection.
+            may_replace: Whether a blob that does not match may be replaced by a matching one from another image. Pass
+                False for an image in an index, because the index fixes the digests of the blobs.
 
         Raises:
-            DriverError: The blob is false and was not replaced, or cannot be read.
+            DriverError: The blob does not match and was not replaced, or it cannot be read.
         """
         content = await self._check(layer.blob, layer.diff_id, hold)
         if content is None and may_replace:

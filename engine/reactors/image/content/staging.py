@@ -1,8 +1,8 @@
-"""Protects new blobs and layers until they belong to an image, and discards those that end up in none.
+"""Protects new blobs and layers until they belong to an image, and deletes those that end up in no image.
 
-A pull knows its digests in advance and leases them. Loads, imports, commits, builds and pushes do not, so they use a
-hold. Each blob and layer is added to the hold before it is looked up or created. So the hold lists everything that a
-failure or a cancellation can leave behind.
+A pull knows its digests in advance, and reserves them in the event log. Loads, imports, commits, builds and pushes do
+not know them. They add each blob and layer to an in-memory `Hold` before they look it up or create it. So the hold
+lists everything that a failure or a cancellation can leave behind.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from engine.reactors.image.content.leases import needed
 
 
 class StagingArea:
-    """Hands out holds for new content, and cleans up after them."""
+    """Protects the blobs and layers that an operation creates, and afterwards deletes those that nothing uses."""
 
     def __init__(
         self, store: StateStore, blobs: BlobStore, layers: LayerStore, holds: Holds, discarder: Discarder
@@ -33,7 +33,10 @@ class StagingArea:
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[Hold]:
-        """Yield a hold for new content. After the block, the content that no image uses is discarded."""
+        """Yield a `Hold`, which protects the blobs and layers added to it from garbage collection during the block.
+
+        After the block, those of them that nothing else needs are deleted.
+        """
         async with self._holds.hold() as hold:
             try:
                 yield hold

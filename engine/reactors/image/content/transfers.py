@@ -1,7 +1,7 @@
-"""Records the intent of a transfer, and its failure (engine/aggregates/image/transfer.py).
+"""Records the beginning and the failure of an image transfer, such as a pull (engine/aggregates/image/transfer.py).
 
-The caller reports success, together with the events that it appends. The leased content of a pull survives its failure,
-so that the next attempt finds it (leases.py determines how long).
+The caller records a success itself, together with its other events. What a failed pull has downloaded is kept for the
+next attempt; leases.py determines how long.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LEASE_KEPT_NS = 24 * 3600 * 1_000_000_000
 
 
 class Transfer:
-    """A transfer in progress. Its events are appended with `cause`."""
+    """A pull, push, load or import of an image that is in progress. Record its events with the attribute `cause`."""
 
     def __init__(self, store: StateStore, transfer_id: str, cause: Cause) -> None:
         self._store = store
@@ -35,9 +35,10 @@ class Transfer:
         self.cause = cause
 
     async def lease(self, holds: Holds, blobs: Iterable[Digest] = (), layers: Iterable[ChainID] = ()) -> None:
-        """Record content in the log before it is fetched, which protects it from then on.
+        """Reserve blobs and layers for this transfer in the event log, which protects them from garbage collection.
 
-        This waits while a removal is discarding, so lease content first, and then look for it.
+        This waits for a deletion in progress, which may delete them. So call this first, and only then check whether
+        they exist or fetch them.
         """
         command = LeaseContent(transfer_id=self.transfer_id, blobs=tuple(blobs), layers=tuple(layers))
         async with holds.lock:
@@ -48,10 +49,11 @@ class Transfer:
 async def recorded_transfer(
     store: StateStore, kind: str, reference: str, cause: Cause, *, keep_on_failure: bool = True
 ) -> AsyncIterator[Transfer]:
-    """Record the beginning of a transfer, and its failure if the block raises.
+    """Record the beginning of an image transfer, such as a pull, and record its failure if the block raises.
 
-    Of an exception group, the most relevant exception is raised. Leased content always survives a crash, and with
-    `keep_on_failure` also a failure.
+    If the block raises an exception group, only its most relevant exception is raised again. Blobs and layers reserved
+    with `Transfer.lease` are kept for a retry after a crash. With `keep_on_failure`, they are also kept after an error,
+    unless the disk is full.
     """
     transfer_id = store.entropy.hex_id()
     begin = BeginTransfer(transfer_id=transfer_id, at=store.clock.now_ns(), kind=kind, reference=reference)

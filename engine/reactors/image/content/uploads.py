@@ -37,7 +37,10 @@ Choose = Callable[[VerifiedLayer], Awaitable[VerifiedLayer]]
 
 
 class Uploads:
-    """What all pushes share, including the limit of `parallel` uploads to each registry (0 for none)."""
+    """The drivers, locks and limits that all image pushes share.
+
+    At most `parallel` layers are uploaded to each registry at a time; 0 means no limit.
+    """
 
     def __init__(self, registry: Registry, blobs: BlobStore, *, views: Images, parallel: int = 5) -> None:
         self.registry = registry
