@@ -7,5 +7,5 @@ A package imports only those below it:
     explain              the sentences of `replay why`
     history              timelines, differences and blame
     output               sentences for events, Docker's tables, times, JSON
-    log                  finds, reads and folds log files
+    log                  finds and reads log files, and rebuilds states from their events
 """

@@ -37,7 +37,7 @@ class Commands:
             summary: The command's line in the help.
             *positional: The names of its required arguments.
             examples: Command lines without `replay`, one per line.
-            moments: Whether its help explains the syntax of moments.
+            moments: Whether its help explains how to name a point in the log, such as `@412` or `10m ago`.
             run: Executes it with the logs open, and returns the exit code.
             run_without_log: Replaces `run` for a command that needs no log, or must cope with a damaged one.
         """
@@ -64,7 +64,10 @@ def add_time_range(parser: argparse.ArgumentParser) -> None:
 
 
 def count(text: str) -> int:
-    """Parse an option that is a number of things. argparse uses this function's name in its error message."""
+    """Parse the value of an option that is a count, such as `10`.
+
+    argparse prints this function's name if the value is invalid: `invalid count value`.
+    """
     if not text.isdecimal():
         raise ValueError(text)
     return int(text)

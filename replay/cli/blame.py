@@ -1,4 +1,4 @@
-"""The command `blame`: which event gave an object a value."""
+"""The command `blame`: shows, for each field of an object, the event that set its current value."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The commands for the log as a whole: `verify`, `head`, which signs a verified log, and `backup`.
+"""The commands that work on the log as a whole: `verify`, `head` and `backup`.
 
-They open the files themselves, because they must work with a damaged log.
+`head` verifies the log, and prints its last position and hash with a signature. These commands open the log files
+themselves, because they must work with a damaged log.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ _SQLITE_HEADER = b"SQLite format 3\0"
 
 
 class UsageError(ValueError):
-    """The arguments do not fit together."""
+    """The command line is invalid, for example because two options cannot be combined."""
 
 
 class Invocation:
@@ -57,12 +57,15 @@ class Invocation:
 
     @cached_property
     def per_log(self) -> list[Invocation]:
-        """The same invocation, once for each log."""
+        """One copy of this invocation for each open log, with that log selected."""
         return [Invocation(self.arguments, self.sources, self.clock, index) for index in range(len(self.sources))]
 
     @property
     def for_swarm(self) -> Invocation:
-        """The same invocation for the swarm's log; raises NotFoundError if there is none."""
+        """Return a copy of this invocation that has the swarm's log selected.
+
+        Raises NotFoundError if none of the open logs is a swarm's.
+        """
         for invocation in self.per_log:
             if invocation.reader.is_of_cluster:
                 return invocation
@@ -85,12 +88,12 @@ class Invocation:
 
     @cached_property
     def log_end(self) -> int:
-        """The time (ns) of the newest event of all logs; 0 if any log is empty or still being written."""
+        """The time (ns) of the newest event in any open log; 0 if one of the logs is empty or still being written."""
         ends = [end_of(source.reader) for source in self.sources]
         return max(ends) if all(ends) else 0
 
     def moment(self, text: str, *, edge: int | None = None, allow_early: bool = False) -> Moment:
-        """Parse a moment, and locate it in this log.
+        """Parse a point in time from the command line, such as `10m ago` or `@412`, and find it in the selected log.
 
         Args:
             text: The moment as the user wrote it.
@@ -108,7 +111,7 @@ class Invocation:
         return self.locate(moment)
 
     def locate(self, moment: Moment) -> Moment:
-        """Convert a moment of the first log to one of this log, by its time."""
+        """Translate a moment in the first open log to the position that the selected log had at the same time."""
         if self.reader is self.sources[0].reader:
             return moment
         position = self.reader.head if moment.is_now else self.reader.position_at(moment.time_ns)
@@ -128,7 +131,7 @@ class Invocation:
             raise MomentError(f"{text!r} is too late: the log ends {times.at(self.log_end)}")
 
     def state_at(self, position: int | None = None, *, tolerant: bool = False) -> StateAt:
-        """Fold this log up to a position, by default to its end."""
+        """Replay the selected log up to a position, by default to its end, and return the state of all objects."""
         upto = self.reader.head if position is None else position
         return state_at(self.reader, EVERY_DECIDER, upto, tolerant=tolerant)
 
@@ -147,9 +150,9 @@ class Invocation:
         return self.moment(until, edge=1).position if until else self.reader.head
 
     def find_stream(self, reference: str) -> str:
-        """Return the stream of the object with a name or an id.
+        """Return the name of an object's event stream, such as `container:4f5e...`, given the object's name or id.
 
-        Most objects are found through the ledger of names, others by folding the whole log.
+        Most objects are found by a quick lookup. If that fails, the whole log is replayed and searched.
 
         Raises:
             NotFoundError: No object matches, or several do.

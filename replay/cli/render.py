@@ -84,7 +84,11 @@ def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTi
 
 
 def table(out: Console, content: Table) -> None:
-    """Print columns. If they fit, they are written directly, because rich takes half a millisecond per row."""
+    """Print a table.
+
+    A table that fits the console's width bypasses the layout of the library rich, which takes half a millisecond per
+    row.
+    """
     cells = [content.columns, *(tuple(map(printable, row)) for row in content.rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     if sum(widths) + COLUMN_GAP * (len(widths) - 1) <= out.width:
@@ -172,7 +176,10 @@ def blamed(out: Console, fields: Iterable[Blamed]) -> None:
 
 
 def explained(out: Console, explanation: Explanation, times: LocalTime) -> None:
-    """Print the verdict, and the few lines that explain it. A terminal gets lines that end between words."""
+    """Print the answer of `replay why OBJECT`: the main sentences, then last output, recent changes and other facts.
+
+    On a terminal, long lines are wrapped between words.
+    """
     soft_wrap = not out.is_terminal
     for sentence in explanation.verdict.split("\n") if explanation.has_lines else [explanation.verdict]:
         out.print(f"[bold {'red' if explanation.failure else 'green'}]{escape(sentence)}[/]", soft_wrap=soft_wrap)
@@ -247,7 +254,7 @@ def steps(out: Console, explanation: Explanation, names: Labeller) -> None:
 
 
 def rebuilt(out: Console, build: Rebuilt) -> None:
-    """Print the steps of a build that ran, each with its reason."""
+    """Print the answer of `replay why-rebuilt`: each build step that did not come from the cache, and the reason."""
     name = f" of {', '.join(build.names)}" if build.names else ""
     out.print(f"[bold]build {build.build_id[:12]}{escape(name)}[/]  [dim]{clock_time(build.at)}[/]")
     for reason in build.done:

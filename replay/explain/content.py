@@ -1,7 +1,8 @@
-"""Answers `replay why` for content: what uses a layer or blob, or used it last.
+"""Answers `replay why DIGEST`: says what uses an image layer or a blob, or what used it last.
 
-A digest may be that of the blob, its DiffID or its ChainID. There are no reference counts: content is kept while an
-image, a container or a lease names it, and then discarded.
+The digest may be that of the blob, or the layer's DiffID or ChainID. The engine has no reference counts. It keeps a
+layer or blob while an image, a container or a lease (a temporary claim, as by a pull) refers to it, and then deletes
+it.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ def why_content(reader: LogReader, engine_state: StateAt, reference: str) -> Exp
     """Explain a blob or layer.
 
     Raises:
-        NotFoundError: No image or transfer ever named it, or the digest's beginning is ambiguous.
+        NotFoundError: No image or transfer (such as a pull) ever referred to the digest, or an abbreviated digest is
+            ambiguous.
     """
     digest = _find(reader, engine_state, reference)
     streams: set[str] = set()

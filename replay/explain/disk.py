@@ -1,4 +1,4 @@
-"""Says what the engine has deleted to keep space free."""
+"""Tells `replay why` what the engine has deleted automatically because the disk was running out of space."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def shortage(events: Sequence[Recorded]) -> Iterator[Failure]:
 
 
 def deleted_output(log: Log, container_id: str, times: LocalTime) -> Iterator[tuple[str, str]]:
-    """Yield a line about the last deletion of a container's rotated output, if there was one."""
+    """Yield a line that says when the engine last deleted a container's rotated logs to free space, if it ever did."""
     deleted_at = [
         recorded.time_ns
         for recorded in log.history(f"{disk.DECIDER.name}:{disk.HOST}")

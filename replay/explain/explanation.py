@@ -14,10 +14,10 @@ FAILURES_MAX = 50
 
 
 class Change(msgspec.Struct, frozen=True):
-    """Something that happened around the explained event.
+    """A line under "shortly before" or "lately" in the answer of `replay why`, such as a changed memory limit.
 
     Attributes:
-        weight: The change's rank when there are too many; 0 is the most important.
+        weight: Decides which changes are shown when there are too many; 0 is the most important.
     """
 
     time_ns: int
@@ -26,7 +26,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """The events that resulted from one request, start-up or exit.
+    """A group of events with a common origin, such as one API request, one engine start or one container exit.
 
     Attributes:
         asked_by: The actor of the first event.
@@ -65,7 +65,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
-    """An entry in the list of what went wrong.
+    """One entry in the list of failures that `replay why` prints when it is given no object.
 
     Attributes:
         position: The position of the event that shows it.

@@ -1,6 +1,7 @@
-"""Writes the sentences of `replay why-rebuilt`: why a build repeated steps that an earlier one had done.
+"""Writes the sentences of `replay why-rebuilt`, which says why build steps ran again instead of using the cache.
 
-A step uses the cache if its key is known, so the parts of keys are compared: the operation, and what the step read.
+A step comes from the cache if its cache key matches that of an earlier step. The key covers the step's operation and
+its inputs, so this module compares those with earlier builds to find what changed.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _NAMES_SHOWN = 5
 
 
 class Reason(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a step ran, with the step's name for users."""
+    """A build step that did not come from the cache: its name, the reason, and how long it took."""
 
     step: str
     why: str
@@ -42,14 +43,14 @@ class Reason(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
-    """The explanation of a build.
+    """The answer of `replay why-rebuilt`: which steps of a build ran instead of using the cache, and why.
 
     Attributes:
         names: The names of its images.
         at: When it started, in ns.
         done: The steps that ran.
         found: The number of steps from the cache.
-        error: Why it has not finished, or "".
+        error: Why the build did not finish, or "".
     """
 
     build_id: str
@@ -118,12 +119,12 @@ class _History:
 
 
 def why_rebuilt(reader: LogReader, reference: str = "", step: str = "") -> Rebuilt:
-    """Explain the steps that a build ran.
+    """Explain why the steps of a build ran instead of coming from the cache.
 
     Args:
         reader: The log.
         reference: The beginning of the build's id, or the name of its image; "" for the last build.
-        step: A part of a step's name; "" for all that ran.
+        step: Explain only the steps whose name contains this text; "" for all steps that ran.
 
     Raises:
         NotFoundError: There is no such build, or no such step ran.

@@ -19,10 +19,10 @@ KINDS = ("refusal", "container", "transfer")
 
 
 class RefusalGroup(msgspec.Struct, kw_only=True):
-    """The same refusal of the same person, once or repeatedly.
+    """A request that the engine refused, together with identical refusals for the same person.
 
     Attributes:
-        pull_error: Why the missing image was not pulled.
+        pull_error: If the request failed for a missing image, and pulling that image failed too: the error of the pull.
     """
 
     refusal: Refusal
@@ -32,7 +32,7 @@ class RefusalGroup(msgspec.Struct, kw_only=True):
     pull_error: str = ""
 
     def sentence(self, times: LocalTime) -> str:
-        """Describe it, as in `carol could not create web at 03:12:04 CET: container 4f5e2a01bc9d has that name`."""
+        """Describe the refusal: `carol could not create web at 03:12:04 CET: the image app is not on the host`."""
         who = person(self.last.cause.actor)
         when = times.at(self.last.time_ns)
         why = reason(self.refusal) + (f", and its pull failed: {self.pull_error}" if self.pull_error else "")
@@ -41,9 +41,10 @@ class RefusalGroup(msgspec.Struct, kw_only=True):
 
 
 def refused(events: Iterable[Recorded]) -> list[RefusalGroup]:
-    """Return the refusals among consecutive events, oldest first.
+    """Return the requests that the engine refused in a range of events, oldest first, with repetitions grouped.
 
-    A creation that succeeded later is left out: `docker run` learns that it has to pull an image by being refused.
+    A refused container creation is left out if it succeeded later. That is normal for `docker run`, which pulls an
+    image only after the engine has answered that the image is missing.
     """
     groups: dict[tuple[str, Refusal], RefusalGroup] = {}
     creations: dict[tuple[str, str], list[tuple[str, Refusal]]] = {}

@@ -1,4 +1,4 @@
-"""Answers `replay why VOLUME@NAME`: who made a snapshot, what was paused for it, and what became of it."""
+"""Answers `replay why VOLUME@NAME`: who took the snapshot, which containers were paused, and what happened later."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def why_snapshot(log: Log, stream: str, times: LocalTime) -> Explanation:
 
 
 def snapshot_changes(log: LogReader, volume: str) -> Iterator[Change]:
-    """Yield the snapshots that were taken of a volume, and the restores of it."""
+    """Yield a line for `replay why VOLUME` for each time that a snapshot of the volume was taken or restored."""
     for stream in log.streams(f"snapshot:{volume}@"):
         for first, *others in _lives(log, stream):
             assert isinstance(first.event, snapshot.SnapshotRequested)

@@ -13,7 +13,10 @@ from replay.output.people import person
 
 
 def undo_facts(log: LogReader, stream: str, times: LocalTime) -> tuple[tuple[str, str], ...]:
-    """Return the fact `undo` about the last removal of a container, image, network or volume, if it is listed."""
+    """Return the line of `replay why` that says whether `docker undo` can restore a removed object, and until when.
+
+    The object is a container, image, network or volume. The result is empty if `docker undo --list` would not show it.
+    """
     records: list[KeptState] = living_at(log, [KEPT], log.head).living(KEPT.name)
     for record in reversed(records):
         removed = record.removed

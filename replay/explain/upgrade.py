@@ -1,4 +1,7 @@
-"""Answers `replay why PROJECT` with its last upgrade and its containers, and names a container's last rollback."""
+"""Answers `replay why PROJECT` for a Compose project: the result of its last upgrade, and its containers' states.
+
+It also writes the line of `replay why CONTAINER` about the last rollback that affected the container.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +123,10 @@ def _change(recorded: Recorded) -> Change:
 
 
 def rollback_facts(log: LogReader, stream: str, times: LocalTime) -> Iterator[Fact]:
-    """Yield the last rollback that has restored, stopped or removed a container."""
+    """Yield a line about the last rollback of a Compose project that affected this container, if there was one.
+
+    The line says who asked for the rollback, or why the engine began it.
+    """
     touches = [recorded for recorded in log.history(stream) if recorded.cause.actor == ROLLBACK_ACTOR]
     if not touches:
         return

@@ -1,4 +1,4 @@
-"""`replay blame`: the event behind the value of each field of an object. It folds only that object's stream."""
+"""`replay blame`: finds the event that set each field of an object. Only that object's events are replayed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     """The state of an object after one of its events.
 
     Attributes:
-        state: The state as plain values.
+        state: The state as dictionaries, lists and scalars, as for JSON.
     """
 
     recorded: Recorded
@@ -39,7 +39,7 @@ class Blamed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def versions_of(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[Version]:
-    """Yield the states of one stream, in order. Unknown events change nothing."""
+    """Replay one object's events, and yield its state after each. An event of an unknown type changes nothing."""
     state: Any = None
     for recorded in history:
         if state is None:
@@ -50,9 +50,10 @@ def versions_of(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[
 
 
 def blame(versions: Iterable[Version], field: str = "") -> list[Blamed]:
-    """Return every field with a value, or those at and below one path, sorted by path.
+    """Return each non-empty field of an object with the event that last changed it, sorted by the field's path.
 
-    If the length of a list changes, the whole list is attributed to that event.
+    `field` limits the result to one path, such as `host.memory`, and the fields below it. An event that changes the
+    length of a list counts as having set the whole list.
     """
     before: dict[str, Any] = {}
     blamed: dict[str, tuple[Recorded, str]] = {}

@@ -61,7 +61,7 @@ def _living_states(engine_state: StateAt) -> dict[str, Any]:
 
 
 def fields_between(before: dict[str, Any], after: dict[str, Any]) -> Iterator[FieldChange]:
-    """Yield the smallest places in which two plain states differ."""
+    """Compare two states, given as nested dictionaries, and yield the innermost fields that differ."""
     return _fields("", before, after)
 
 

@@ -26,9 +26,10 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         stream: The stream of the object that the events must concern.
         actor: Text that must occur as whole words in the event's actor, such as `carol`.
-        correlation: The request that led to them.
-        name: A shell pattern for the stored name, such as `container.*`.
-        brief: Only notable events.
+        correlation: The correlation id that the events must have. All events that result from one request share that
+            id.
+        name: A shell pattern for the event's type name, such as `container.*`.
+        brief: Leave out the engine's bookkeeping, as the short form of `replay log` does.
         first: The first position.
         last: The last position; None for the end.
     """
@@ -61,7 +62,10 @@ def _spaced(text: str) -> str:
 
 
 def concerns(recorded: Recorded, stream: str) -> bool:
-    """Return whether an event is of a stream or contains its key."""
+    """Return whether an event is about the object whose event stream is `stream`.
+
+    That is so if the event is in the object's stream or, except for volumes, if its data contains the object's id.
+    """
     if recorded.stream in streams_of(stream):
         return True
     kind, _, key = stream.partition(":")

@@ -1,1 +1,1 @@
-"""Finds, reads and folds log files, without an engine."""
+"""Finds and reads event log files, and rebuilds the state of objects from them, without an engine."""

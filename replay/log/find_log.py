@@ -44,7 +44,10 @@ def find_log() -> tuple[Path, bool]:
 
 
 def socket_of(log: Path) -> str:
-    """Return the path of the socket of the engine that writes this log; "" if none of the usual ones is."""
+    """Find the engine that writes this log, and return the path of its unix socket.
+
+    The engines at the usual socket paths are asked for their data root. The result is "" if none of them has this log.
+    """
     for host in (os.environ.get("DOCKER_HOST") or SOCKET, ALTERNATE_SOCKET, rootless.host()):
         root = _data_root_of(host, LONG_TIMEOUT_S)
         if root is not None and (root / LOG).resolve() == log.resolve():

@@ -1,4 +1,4 @@
-"""Finds the group of a container from its labels: its pod, allocation, stack or Compose project."""
+"""Reads from a container's labels which Kubernetes pod, Nomad allocation, stack or Compose project it belongs to."""
 
 from __future__ import annotations
 

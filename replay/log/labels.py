@@ -25,14 +25,14 @@ class Labeller(Protocol):
 
 
 class Labels:
-    """Names streams by reading their events, with a cache."""
+    """Gives event streams readable names, such as `container web (4f5e2a01bc9d)`, by reading their events on demand."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
         self._cache: dict[str, str] = {}
 
     def label(self, stream: str) -> str:
-        """Return the same as `StateAt.label`."""
+        """Return a readable name for the object of an event stream, such as `container web (4f5e2a01bc9d)`."""
         if stream not in self._cache:
             self._cache[stream] = self._label(stream)
         return self._cache[stream]

@@ -1,4 +1,4 @@
-"""The logs of one invocation: those that were named, and the swarm's log that a manager keeps beside its own.
+"""Opens the logs for one run of `replay`: those that the user named, and the swarm's log if a host is a manager.
 
 Events of several logs are ordered by time. Positions of different logs are never compared.
 """
@@ -53,7 +53,7 @@ def swarm_log_of(path: Path) -> Path | None:
 
 
 def with_swarm_logs(paths: Sequence[Path]) -> list[Path]:
-    """Return the files, followed by the swarm's logs beside them, each once."""
+    """Return the given log files, followed by the swarm's log of each host that has one, without duplicates."""
     unique: dict[Path, Path] = {}
     for path in (*paths, *filter(None, map(swarm_log_of, paths))):
         unique.setdefault(path.resolve(), path)

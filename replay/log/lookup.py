@@ -32,10 +32,10 @@ def find_stream(log: LogReader, reference: str, *, any_project: bool = False) ->
     Args:
         log: The log.
         reference: A name or an id.
-        any_project: Also find a Compose project that has had no upgrade, and whose stream is therefore empty.
+        any_project: Also find a Compose project that has never been upgraded. Such a project has no events of its own.
 
     Returns:
-        None if the reference may be a part of an image's id or of a digest, which need the whole log.
+        None if the reference may be an image id or a digest. The caller must then search the whole log.
 
     Raises:
         NotFoundError: No object matches, or several do.
@@ -79,9 +79,9 @@ def project_containers(log: LogReader, project: str) -> Iterator[str]:
 
 
 def namesakes(log: LogReader, name: str, stream: str) -> list[str]:
-    """Return references, such as `volume:db`, to a network and a volume that are also called `name`.
+    """Return references, such as `volume:db`, to a network or volume that shares its name with another object.
 
-    `stream` is the object that the name has selected. Objects of its own kind are left out.
+    `stream` identifies the object that `name` was resolved to. Objects of the same kind as that one are left out.
     """
     has_name = {"network": bool(owner_of(log, NameKind.NETWORK, name)), "volume": any(log.history(f"volume:{name}"))}
     return [f"{kind}:{name}" for kind in has_name if has_name[kind] and not stream.startswith(f"{kind}:")]

@@ -1,6 +1,6 @@
-"""Parses moments: positions in the log, times, and durations before now.
+"""Parses *moments*, with which a user names a point in the log: a position, a time, or a duration before now.
 
-`@412` and `412` are positions, and `now` is the latest one. Everything else is a time (engine/lib/times.py).
+`@412` and `412` are positions, and `now` is the latest position. Everything else is a time (engine/lib/times.py).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None = None) -> Moment:
-    """Parse a moment, and find the last position at it.
+    """Parse a point in the log, such as `@412`, `03:00` or `10m ago`, and find the last event at or before it.
 
     Args:
         text: The moment as the user wrote it.

@@ -28,7 +28,7 @@ def network_name(log: Log, network_id: str) -> str:
 
 
 def owner_of(log: Log, kind: NameKind, name: str) -> str:
-    """Return the current or latest owner of a name, or ""."""
+    """Return the id of the object that has a name now, or that had it last; "" if none ever had it."""
     owner = ""
     for recorded in log.history(f"name:{name_key(kind, name)}"):
         if isinstance(recorded.event, NameReserved):
@@ -37,7 +37,10 @@ def owner_of(log: Log, kind: NameKind, name: str) -> str:
 
 
 def image_of(log: Log, name: str) -> str:
-    """Return the id of the image with which a canonical name was last set, or ""."""
+    """Return the id of the image that a full name, such as `docker.io/library/busybox:latest`, last referred to.
+
+    The result is "" if no image ever had the name.
+    """
     events = (recorded.event for recorded in log.history(f"image_name:{name}"))
     image_ids = [event.target.image_id for event in events if isinstance(event, ImageNameSet)]
     return image_ids[-1] if image_ids else owner_of(log, NameKind.IMAGE, name)

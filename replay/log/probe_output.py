@@ -20,7 +20,10 @@ from replay.log.reader import open_read_only
 
 
 def with_probe_output(history: Iterable[Recorded], data_root: Path | None) -> list[Recorded]:
-    """Return a container's events with the output of its probes, if its key can be read."""
+    """Return a container's events with the output of its health checks decrypted.
+
+    If the container's key cannot be read from `data_root`, the events are returned unchanged.
+    """
     events = list(history)
     if data_root is None or not any(isinstance(recorded.event, ContainerHealthReported) for recorded in events):
         return events

@@ -35,7 +35,7 @@ SELECT = "SELECT rowid, originator_id, originator_version, topic, state FROM sto
 
 
 class UnknownEvent(Event, frozen=True, kw_only=True):
-    """An event without a class in this version: shown as stored, never folded."""
+    """An event of a type that this version does not know. It is shown as stored, and changes no object's state."""
 
     NAME: ClassVar[str] = "unknown"
     stored_name: str
@@ -44,18 +44,21 @@ class UnknownEvent(Event, frozen=True, kw_only=True):
 
 
 def streams_of(stream: str) -> tuple[str, ...]:
-    """Return all streams of an object. A network has a second one, for what plugins keep for it."""
+    """Return the names of all event streams of the object whose main stream is `stream`.
+
+    A network has a second stream, `grants:ID`, which records what plugins have allocated for it.
+    """
     kind, _, key = stream.partition(":")
     return (stream, f"grants:{key}") if kind in ("network", "swarm_network") else (stream,)
 
 
 def name_of(event: Event) -> str:
-    """Return the stored name."""
+    """Return the type name under which an event is stored, such as `container.exited`."""
     return event.stored_name if isinstance(event, UnknownEvent) else event.NAME
 
 
 class Log(Protocol):
-    """A log file or a history in memory."""
+    """The interface for reading events, either from a log file or from a list in memory."""
 
     @property
     def head(self) -> int: ...
@@ -68,9 +71,9 @@ class Log(Protocol):
 
 
 class LogReader:
-    """A log file with its archive, open as a context manager.
+    """Reads an event log file and its archive of older events. Use it as a context manager.
 
-    Entering it and all reads raise LogError if the file is not a log or is damaged, or if a segment is missing.
+    Opening and reading raise LogError if the file is not a log or is damaged, or if a file of the archive is missing.
     """
 
     def __init__(self, path: Path, codec: EventCodec) -> None:
@@ -109,15 +112,15 @@ class LogReader:
 
     @property
     def is_of_cluster(self) -> bool:
-        """Whether this is the log of a cluster, and not a node's own."""
+        """Whether this is a swarm's replicated log, and not the log of a single host."""
         return any(self._query(IS_CLUSTER))
 
     @property
     def head(self) -> int:
-        """The last position; 0 for an empty log.
+        """The position of the last event; 0 for an empty log.
 
-        In a swarm's log it is the last one that this manager has recorded as committed, because later ones may be
-        replaced.
+        In a swarm's log, this is the last event that this manager knows to be committed by Raft. A new leader may
+        replace later events.
         """
         if self.is_of_cluster:
             return int(next(self._query(COMMITTED), (0,))[0])
@@ -129,10 +132,11 @@ class LogReader:
         """Yield events in order.
 
         Args:
-            after: The position before the first.
-            upto: The last position; None for the head.
-            kinds: Only events of these aggregates.
-            mentioning: Only events of this stream, or with its key in their bytes.
+            after: Start after this position.
+            upto: The last position to include; None for the end of the log.
+            kinds: Only events of these kinds of object, such as `container`.
+            mentioning: A stream name, `KIND:ID`. Only events of that object, or whose stored data contains ID, are
+                yielded.
         """
         last = upto if upto is not None else self.head
         rows = self.rows(after=after, upto=last)
@@ -145,15 +149,15 @@ class LogReader:
         yield from map(self._recorded, rows)
 
     def rows(self, *, after: int, upto: int) -> Iterator[Row]:
-        """Yield rows as they are stored."""
+        """Yield the undecoded database rows of the events after position `after`, up to and including `upto`."""
         floor = self.archive.floor
         yield from self.archive.rows(after + 1, min(upto, floor))
         yield from self._query(f"{SELECT} WHERE rowid>? AND rowid<=? ORDER BY rowid", max(after, floor), upto)
 
     def commits(self, upto: int) -> Iterator[tuple[int, int, bytes]]:
-        """Yield (first position, last position, leaves) for each commit up to a position, archived or not.
+        """Yield (first position, last position, event hashes) for each commit up to a position, archived or not.
 
-        The leaves are the hashes of the commit's events.
+        A commit is a group of events that were written together.
         """
         floor = self.archive.floor
         for file, place in self.archive.places(1, min(upto, floor)):
@@ -200,7 +204,7 @@ class LogReader:
         return event if isinstance(event, kind) else None
 
     def streams(self, *prefixes: str) -> set[str]:
-        """Return the streams whose names begin with one of these texts."""
+        """Return the names of all event streams that begin with one of the prefixes, such as `volume:`."""
         streams = {stream for stream in self.archive.streams() if stream.startswith(prefixes)}
         for prefix in prefixes:
             statement = "SELECT DISTINCT originator_id FROM stored_events WHERE originator_id>=? AND originator_id<?"
@@ -248,7 +252,10 @@ class LogReader:
 
 
 def open_read_only(path: Path, stack: contextlib.ExitStack) -> sqlite3.Connection:
-    """Return a connection that changes nothing beside the file. `stack` owns a private copy, if one is needed."""
+    """Open an SQLite file for reading, without creating files beside it.
+
+    If that needs a temporary copy of the file, the copy is deleted when `stack` closes.
+    """
     with path.open("rb"):
         pass  # raises the right error for a missing or forbidden file
     journal = Path(f"{path}-wal")

@@ -1,4 +1,4 @@
-"""The whole state of an engine at a position, folded from the log by the engine's own functions."""
+"""Rebuilds the state of all objects at a position in the log, by replaying the events with the engine's own code."""
 
 from __future__ import annotations
 
@@ -72,10 +72,10 @@ class StateAt:
     """The state of every object at a position in the log, including removed objects, and all names that each has had.
 
     Attributes:
-        position: The position of the last folded event.
+        position: The position of the last event that was applied.
         states: The states, by stream.
-        images: The images with their names and manifests. Only those of these aggregates that are being folded are
-            filled in.
+        images: An index of the images, their names and their manifests. Each of the three is filled in only if its
+            events are being replayed.
         names: All names that each stream has had, oldest first. If the object still has a name, the last entry is a
             current one.
     """
@@ -91,10 +91,11 @@ class StateAt:
         """Events that are not in the states: unknown to this version, or, if tolerant, impossible at their position."""
 
     def advance(self, events: Iterable[Recorded]) -> StateAt:
-        """Fold further events.
+        """Apply further events to the states, and return this object.
 
         Raises:
-            LogError: An event does not match the earlier ones, and the fold is not tolerant.
+            LogError: An event contradicts the earlier ones. If this object was created as `tolerant`, the event is
+                skipped instead.
         """
         for recorded in events:
             self.position = recorded.position
@@ -132,7 +133,10 @@ class StateAt:
             names[current[-1]] = names.pop(current[-1])
 
     def names_now(self, state: object) -> tuple[str, ...]:
-        """Like `names_of`, also for images. A task is named after its service: `web.1`."""
+        """Return the names that an object has in the given state.
+
+        For an image, these are its tags. A swarm task is named after its service and replica, as in `web.1`.
+        """
         if isinstance(state, TaskState) and (service := self.states.get(f"service:{state.service_id}")):
             return (f"{service.name}.{state.slot}",)
         if isinstance(state, ImageState):
@@ -143,7 +147,7 @@ class StateAt:
         return self.deciders[stream.partition(":")[0]].terminal(self.states[stream])
 
     def living(self, kind: str) -> list[Any]:
-        """Return states of an aggregate's existing objects, oldest first."""
+        """Return the states of all objects of one kind, such as `container`, that still exist, oldest first."""
         prefix = f"{kind}:"
         return [state for stream, state in self.states.items() if stream.startswith(prefix) and not self.ended(stream)]
 
@@ -159,10 +163,10 @@ class StateAt:
         return f"{kind} {name} ({identifier})" if name else f"{kind} {identifier}"
 
     def find(self, reference: str, kinds: Iterable[str] = NAMED_KINDS) -> str:
-        """Return the stream for `container:4f5e...`, an id or its beginning, or a name.
+        """Return the event stream of the object that a name, an id, an id prefix or `container:4f5e...` refers to.
 
-        If several objects had the name, existing ones are preferred, then those that still have it, then containers
-        before images as in `docker inspect`, then the latest.
+        Several objects may have had the name. Objects that still exist are preferred, and among those the ones that
+        still have the name. Next, containers win over images, as in `docker inspect`. Finally, the latest object wins.
 
         Raises:
             UnknownNameError: No object matches.
@@ -197,19 +201,21 @@ class StateAt:
 
 
 def state_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int, *, tolerant: bool = False) -> StateAt:
-    """Fold everything up to and including a position.
+    """Replay the log up to and including a position, and return the state of the objects.
 
-    With `tolerant`, events that cannot be folded are skipped; use that only to find names.
+    With `tolerant`, events that contradict earlier ones are skipped; use that only to find names.
     """
     engine_state = StateAt({decider.name: decider for decider in deciders}, tolerant=tolerant)
     return engine_state.advance(reader.events(upto=position))
 
 
 def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> StateAt:
-    """Like `state_at`, but start from the last state snapshot, so that earlier events need not be folded.
+    """Return the state of the objects at a position, starting from the last saved state snapshot before it.
 
-    The result has only the aggregates of `deciders`; if these include images, it also has image names and manifests. It
-    lacks objects that were removed before the snapshot, and names that objects had before it.
+    This is faster than `state_at`, which replays the whole log. But the result lacks objects that were removed before
+    the snapshot, and names that objects lost before it.
+
+    `deciders` selects the kinds of object. If it includes images, image names and manifests are added.
     """
     if IMAGE in deciders:
         deciders = [*deciders, *(decider for decider in (IMAGE_NAME, MANIFEST) if decider not in deciders)]

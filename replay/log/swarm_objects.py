@@ -1,4 +1,4 @@
-"""Finds and folds single objects of a swarm's log, without reading all of it."""
+"""Finds single objects in a swarm's log and rebuilds their state, without reading the whole log."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def tasks_made(log: LogReader, key: str, *, after: int = 0) -> Iterator[tuple[st
 
 
 def swarm_stream(log: Log) -> str:
-    """Return the stream of the swarm itself, which begins every such log.
+    """Return the name of the event stream of the swarm as a whole. The first event of a swarm's log belongs to it.
 
     Raises:
         NotFoundError: The log is empty.
@@ -71,11 +71,14 @@ def swarm_stream(log: Log) -> str:
 
 
 def find(log: LogReader, reference: str) -> str:
-    """Return the stream for a name, an id or its beginning, `KIND:` with one of these, or `swarm`.
+    """Return the event stream of the swarm object that a user has named.
+
+    `reference` is a name, an id or an id prefix, optionally after a kind, as in `service:web`. The word `swarm` means
+    the swarm itself.
 
     Raises:
         UnknownNameError: No object matches.
-        AmbiguousNameError: Several do, or the name is that of a stack.
+        AmbiguousNameError: Several objects match, or the name is that of a stack.
     """
     kind, _, rest = reference.partition(":")
     kinds, name = ((kind,), rest) if kind in KINDS and rest else (KINDS, reference)

@@ -43,7 +43,7 @@ def is_notable(recorded: Recorded) -> bool:
 
 
 def sentence(recorded: Recorded) -> str:
-    """Like `event_sentences.sentence`, without numbers of runs and deadlines."""
+    """Describe an event for the short form of `replay log`, which omits details such as run numbers and deadlines."""
     match recorded.event:
         case c.ContainerStartRequested():
             return "asked to start"

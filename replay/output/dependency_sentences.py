@@ -18,7 +18,7 @@ _REASONS = {
 
 
 def needs(dependencies: Iterable[Dependency]) -> str:
-    """Return `db to be healthy, migrate to complete`."""
+    """List what a container needs from its dependencies, as in `db to be healthy, migrate to complete`."""
     return ", ".join(dict.fromkeys(f"{dependency.name} to {_NEEDS[dependency.need]}" for dependency in dependencies))
 
 
@@ -27,7 +27,7 @@ def names(dependencies: Iterable[Dependency]) -> str:
 
 
 def skipped(dependencies: Iterable[Dependency]) -> str:
-    """Say why a start did not wait for these dependencies, which were not ready."""
+    """Say why a container was started although these dependencies of it were not ready."""
     return "; ".join(dict.fromkeys(map(_reason, dependencies)))
 
 
@@ -39,7 +39,10 @@ def _reason(dependency: Dependency) -> str:
 
 
 def of_dependencies(event: Event) -> str:
-    """Describe an event that follows from dependencies or from bad health; "" for any other."""
+    """Describe an event that a container's dependencies or its bad health have caused, such as a delayed start.
+
+    The result is "" for any other event.
+    """
     match event:
         case c.ContainerRestartScheduled(at_boot=True):
             return "to be started by its policy, after its dependencies"

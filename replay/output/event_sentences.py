@@ -45,7 +45,11 @@ FREED = {
 
 
 def actor(text: str) -> str:
-    """`uid 0 (root), logged in as carol, by /usr/bin/docker (pid 412)`; `the lifecycle reactor`; `TLS client carol`."""
+    """Describe in full who caused an event, given the actor's text from the log.
+
+    Examples are `uid 0 (root), logged in as carol, by /usr/bin/docker (pid 412)`, `the lifecycle reactor` and `TLS
+    client carol`.
+    """
     who = parse_actor(text)
     match who.kind:
         case ActorKind.PROCESS:
@@ -62,7 +66,10 @@ def actor(text: str) -> str:
 
 
 def sentence(recorded: Recorded) -> str:
-    """Describe an event without its actor and time; the subject is the stream, which the user sees beside it."""
+    """Describe what an event did to its object, as in `asked to start (run 2)`.
+
+    The text leaves out the object's name, the actor and the time, which are printed beside it.
+    """
     event = recorded.event
     return of_dependencies(event) or _own_sentence(event) or _of_any(event)
 
@@ -410,7 +417,10 @@ def _brief(value: object) -> str:
 
 
 def describe_hold(event: c.ContainerPortsHeld) -> str:
-    """Return `port 8080 was held for up to 30 seconds after its stop, as its label asks`."""
+    """Say that the engine kept a container's published ports open, so that new connections waited.
+
+    An example is `port 8080 was held for up to 30 seconds after its stop, as its label asks`.
+    """
     numbers = sorted({port.host_port for port in event.ports})
     subject = f"port {numbers[0]} was" if len(numbers) == 1 else f"ports {_brief(', '.join(map(str, numbers)))} were"
     when = {
@@ -431,14 +441,17 @@ def signal_name(number: int) -> str:
 
 
 def signal_in(code: int) -> int:
-    """Return the signal that a shell reports with an exit code; 0 if no signal that ends a process has that code."""
+    """Return the signal that an exit code stands for by the shell's convention, such as 9 for 137 (128 + 9).
+
+    The result is 0 if the code does not stand for a signal that can end a process.
+    """
     number = code - 128
     is_harmless = signal.SIGCHLD <= number <= signal.SIGURG or number == signal.SIGWINCH
     return number if 0 < number < signal.NSIG and not is_harmless else 0
 
 
 def describe_exit_code(code: int) -> str:
-    """`0`; `137, SIGKILL`; `127, command not found`."""
+    """Format an exit code with its usual meaning, if it has one: `0`, `137, SIGKILL` or `127, command not found`."""
     meanings = {126: "not executable", 127: "command not found"}
     number = signal_in(code)
     meaning = meanings.get(code) or (signal_name(number) if number else "")

@@ -1,4 +1,4 @@
-"""Formats times in the reader's time zone, with the parts of the date that are necessary."""
+"""Formats times in the user's time zone. The date is left out for today, and the year for this year."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from engine.lib.gocompat.duration import human_duration
 
 
 class LocalTime:
-    """Formats times relative to the reader's present.
+    """Formats times for a user, with as much of the date as is needed to tell them from the present day.
 
     Args:
-        now_ns: The reader's time.
-        zone: None for that of the environment (TZ, /etc/localtime).
-        yesterday: Whether that word may be used. It must not be in a text that is read later.
+        now_ns: The time that counts as the present.
+        zone: The time zone; None for that of the environment (TZ, /etc/localtime).
+        yesterday: Whether the word "yesterday" may be used. Pass False for a text that may be read on a later day.
     """
 
     def __init__(self, now_ns: int, zone: tzinfo | None = None, *, yesterday: bool = True) -> None:
@@ -28,7 +28,7 @@ class LocalTime:
         return f"{self._day(when)}at {when:%H:%M:%S} {zone_name(when)}"
 
     def since(self, time_ns: int) -> str:
-        """Format a time after `since`: `03:12:04 CET`, `17 December at 03:12:04 CET`."""
+        """Format a time to follow the word "since": `03:12:04 CET`, `17 December at 03:12:04 CET`."""
         return self.at(time_ns).removeprefix("at ").removeprefix("on ")
 
     def mark(self, time_ns: int) -> str:
@@ -47,13 +47,13 @@ class LocalTime:
 
 
 def zone_name(when: datetime) -> str:
-    """Return `CET`, or `UTC+03` for a zone without letters."""
+    """Return the abbreviation of a time's zone, such as `CET`, or an offset such as `UTC+03` if the zone has none."""
     name = when.tzname() or ""
     return f"UTC{name}" if name[:1] in "+-" else name
 
 
 def duration(length_ns: int) -> str:
-    """Return `19 seconds` or `about an hour`."""
+    """Format a duration roughly, as Docker does: `19 seconds` or `about an hour`."""
     return human_duration(length_ns).lower()
 
 

@@ -1,4 +1,4 @@
-"""Formats actors for people: `carol (as root)`, `the container watchtower`, `the engine`."""
+"""Gives short names to whoever caused an event: `carol (as root)`, `the container watchtower`, `the engine`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PROGRAM_LENGTH_MAX = 40
 
 
 def is_person(actor: str) -> bool:
-    """Return whether the actor is outside the engine."""
+    """Return whether an event's actor is external, such as a user or a script, and not the engine or a swarm node."""
     return parse_actor(actor).kind not in (ActorKind.REACTOR, ActorKind.NODE)
 
 
@@ -23,7 +23,7 @@ def is_container(actor: str, container_id: str) -> bool:
 
 
 def person(actor: str) -> str:
-    """Return a short name for an actor."""
+    """Return a short name for whoever caused an event, such as `carol (as root)` or `the engine`."""
     who = parse_actor(actor)
     match who.kind:
         case ActorKind.PROCESS:
@@ -39,7 +39,10 @@ def person(actor: str) -> str:
 
 
 def process_of(actor: str) -> str:
-    """Return `/usr/bin/curl (pid 412), run by cleanup.sh`; "" if the actor is no local process."""
+    """Describe the local process that caused an event, as in `/usr/bin/curl (pid 412), run by cleanup.sh`.
+
+    The result is "" if the actor names no process.
+    """
     who = parse_actor(actor)
     if who.pid is None and not who.exe:
         return ""
@@ -51,7 +54,7 @@ def process_of(actor: str) -> str:
 
 
 def as_sentences(text: str) -> str:
-    """Capitalise descriptions at the beginning of a sentence. Names are not changed."""
+    """Capitalise phrases such as `the engine` where they begin a sentence. Names, such as `carol`, stay as they are."""
     return _BEGINNING.sub(lambda match: match[1] + match[2].capitalize(), text)
 
 

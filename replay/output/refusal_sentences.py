@@ -10,7 +10,7 @@ _NAME_TAKEN = regexp.compile(r'Conflict\. The container name .* by container "([
 
 
 def attempt(refusal: Refusal) -> str:
-    """Return `could not create web` or `was denied container.stop of web`."""
+    """Say what a refused request tried to do, as in `could not create web` or `was denied container.stop of web`."""
     if refusal.action == CREATE_CONTAINER and not refusal.denied:
         return f"could not create {refusal.subject or f'a container from {refusal.image}'}"
     if refusal.action == PULL_IMAGE and refusal.subject:
@@ -19,12 +19,15 @@ def attempt(refusal: Refusal) -> str:
 
 
 def lacks_image(refusal: Refusal) -> bool:
-    """Return whether the image was not on the host. The log has only Docker's message for that."""
+    """Return whether a request was refused because its image was not on the host.
+
+    The log has no field for this, so the error message is tested.
+    """
     return refusal.message.startswith("No such image")
 
 
 def reason(refusal: Refusal) -> str:
-    """Return the message, with plain words for the most common ones."""
+    """Return why a request was refused: its error message, reworded if a name was taken or an image was missing."""
     if conflict := _NAME_TAKEN.match(refusal.message):
         return f"container {conflict[1]} has that name"
     if lacks_image(refusal):

@@ -128,7 +128,7 @@ def of_swarm(event: Event) -> str:
 
 
 def image_of(spec: ServiceSpec) -> str:
-    """Return the image without the digest to which the CLI has pinned it."""
+    """Return the image (or plugin) of a service, without the `@sha256:...` digest that the Docker CLI appends."""
     plugin = spec.task_template.plugin_spec
     return (plugin.remote if plugin is not None else spec.container.image).partition("@")[0]
 

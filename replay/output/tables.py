@@ -28,7 +28,10 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def containers(engine_state: StateAt, now_ns: int, *, all_: bool) -> Table:
-    """Docker's `ps`; only running, paused and restarting containers, unless `all_`."""
+    """Return the table that `docker ps` would print for a state of the engine.
+
+    It lists running, paused and restarting containers. With `all_`, it lists the others too.
+    """
     states: list[ContainerState] = [
         state for state in engine_state.living("container") if all_ or counts_as_running(state)
     ]

@@ -24,9 +24,10 @@ _SEALED_FIELDS = {"owner", "box"}
 
 
 def plain(value: Any) -> Any:
-    """Return a copy for JSON.
+    """Convert a state or an event to dictionaries, lists and scalars that JSON can represent.
 
-    Structs get their stored field names, sets are sorted, bytes become base64, and encrypted values are masked.
+    Structs become dictionaries with the field names that the log uses. Sets are sorted, bytes become base64, and
+    encrypted values are masked.
     """
     match value:
         case EncryptedValue():
@@ -51,7 +52,7 @@ def plain(value: Any) -> Any:
 
 
 def payload(event: Event) -> dict[str, Any]:
-    """Return an event's fields, without defaults."""
+    """Return an event's fields as a dictionary for JSON. Empty fields are left out if the event's type is known."""
     if isinstance(event, UnknownEvent):
         return dict(plain(event.payload))
     return {key: item for key, item in plain(event).items() if item not in (None, "", [], {})}
@@ -73,7 +74,7 @@ def record(recorded: Recorded) -> dict[str, Any]:
 
 
 def without_defaults(value: Any) -> Any:
-    """Return a plain value without nulls, and without empty strings, lists and maps, at any depth."""
+    """Return a copy of JSON-like data without the dictionary entries that are None, empty, False or 0, at any depth."""
     if isinstance(value, dict):
         lean = {key: without_defaults(item) for key, item in value.items()}
         return {key: item for key, item in lean.items() if item not in (None, "", [], {}, False) and item != 0}

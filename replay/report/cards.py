@@ -1,4 +1,4 @@
-"""The cards of the page: each container that exists at the end of the log, with its group, state and ports."""
+"""Builds the cards of the HTML report. Each existing container has one, with its group, state and ports."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
     """A container on the page.
 
     Attributes:
-        member: The container's name within its group, or "".
+        member: The container's name within its project, stack, pod or allocation, or "".
         host: The name of its log, on a page of several logs.
         status: One or two words, such as `running` or `failed`.
         detail: What is said after the status, such as `exit code 1`.
@@ -68,7 +68,7 @@ class CardBuilder:
         return [card for _, card in self._cache.values()]
 
     def update(self, log: Log, states: Iterable[ContainerState], position: int) -> None:
-        """Replace the cards by those of the containers that exist at a position."""
+        """Update the cards so that there is one for each container in `states`, as of the log position `position`."""
         previous, self._cache = self._cache, {}
         for state in states:
             cached = previous.get(state.container_id)

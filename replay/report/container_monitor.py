@@ -48,7 +48,7 @@ class _Sample(NamedTuple):
 
 
 class LiveContainer(msgspec.Struct, frozen=True, kw_only=True):
-    """What the engine adds to the card of a container.
+    """The live data on a container's card in the web console, which comes from the engine's API and not from the log.
 
     Attributes:
         actions: The actions that get a button.
@@ -71,7 +71,7 @@ class ContainerMonitor:
 
     Args:
         socket: The path of the engine's unix socket.
-        controls: Allow changes.
+        controls: Whether the browser may change things, such as stopping a container (`--control`).
     """
 
     def __init__(self, socket: str, *, controls: bool = False) -> None:
@@ -84,7 +84,7 @@ class ContainerMonitor:
 
     @property
     def containers(self) -> list[LiveContainer] | None:
-        """None while the engine does not answer."""
+        """Return the containers from the last poll; None if the engine has not answered for `SILENCE_MAX_S` seconds."""
         return self._containers if time.monotonic() - self._answered_at < SILENCE_MAX_S else None
 
     def poll_forever(self) -> None:
@@ -108,7 +108,10 @@ class ContainerMonitor:
             self._containers = [self._live_container(row) for row in rows]
 
     def change(self, container_id: str, action: str, client: str) -> None:
-        """Ask the engine for one of ACTIONS on behalf of the browser at the address `client`, and wait."""
+        """Ask the engine to perform an action on a container, such as `stop`, and wait until it is done.
+
+        `client` is the address of the browser that asked for the action.
+        """
         self._check_controls()
         if container_id not in self._samples or not any(action in actions for actions in ACTIONS.values()):
             raise HttpStatusError(404, "no such container or action")
@@ -128,7 +131,10 @@ class ContainerMonitor:
         return disk_usage(lambda target: json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S)))
 
     def undo(self, removal_id: str, client: str) -> object:
-        """Restore a removal on behalf of the browser at the address `client`, and return the engine's answer."""
+        """Ask the engine to restore the objects of one removal, as `docker undo` does, and return its answer.
+
+        `client` is the address of the browser that asked for it.
+        """
         self._check_controls()
         if not removal_id:  # The engine would choose a removal itself.
             raise HttpStatusError(404, "no such removal")
@@ -138,9 +144,10 @@ class ContainerMonitor:
     def roll_back(
         self, name: str, number: str, revision: str, client: str, *, with_data: bool, dry_run: bool
     ) -> object:
-        """Take an upgrade back on behalf of the browser at the address `client`, and return the engine's answer.
+        """Ask the engine to roll the Compose project `name` back to before its upgrade `number`, and return the answer.
 
-        The engine refuses if the project has changed since the dry run that returned `revision`, unless that is "".
+        `client` is the address of the browser that asked for it. `revision` comes from an earlier dry run: the engine
+        refuses if the project has changed since then. An empty `revision` skips that check.
         """
         self._check_controls()
         if not number.isdecimal():  # The engine would choose an upgrade itself.
@@ -183,7 +190,7 @@ class ContainerMonitor:
             samples.append(_Sample(time.monotonic_ns(), stats["cpu_stats"]["cpu_usage"]["total_usage"], used))
 
     def output(self, container_id: str) -> list[OutputLine]:
-        """Return the last lines of a listed container."""
+        """Return a container's last lines of output. Raises LookupError if the last poll did not list the container."""
         if container_id not in self._samples:
             raise LookupError("no such container")
         path = f"/containers/{container_id}"

@@ -1,6 +1,7 @@
-"""Says what uses the engine's disk, for the console.
+"""Says what uses the engine's disk, for the web console of `replay serve`.
 
-Only names and sizes go to the browser: the engine's answer also has the options of volumes, with their passwords.
+Only names and sizes go to the browser, because the engine's answer also has volume options, which may contain
+passwords.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def disk_usage(read: Callable[[str], Any]) -> dict[str, object]:
     """Return the disk's `total` and `free` bytes, and the `kinds` of objects on it, the largest first.
 
     Args:
-        read: Returns the engine's answer for a path. Its errors are passed on.
+        read: Sends a GET request for an API path to the engine, and returns the parsed JSON. Its errors are passed on.
 
     Raises:
         OSError: The data root cannot be examined.

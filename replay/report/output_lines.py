@@ -29,7 +29,10 @@ class OutputLine(msgspec.Struct, frozen=True):
 
 
 def displayed(line: str) -> str:
-    """Return a line without a terminal's colours, and with other control characters as their numbers."""
+    """Prepare a line of container output for the page: remove colour codes, and escape other control characters.
+
+    A line that is longer than `LINE_LENGTH_MAX` is cut.
+    """
     text = printable(_COLOUR.sub("", line[:LINE_LENGTH_MAX]).rstrip("\r").expandtabs())
     rest = len(line.rstrip("\r")) - LINE_LENGTH_MAX
     return f"{text} [{rest:,} more characters are not shown or searched]" if rest > 0 else text

@@ -1,6 +1,6 @@
-"""Writes the report as a single file, with markup, style, script and data.
+"""Writes the HTML report as a single file, with markup, style, script and data.
 
-It loads nothing from the network, and its content security policy forbids it.
+The page loads nothing from other hosts, and its content security policy enforces that.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ SCRIPTS = (
 
 
 def data(page_data: PageData) -> str:
-    """Return the data as JSON. Characters that are not printable are escaped, so that a name cannot reverse a line."""
+    """Return the page's data as JSON.
+
+    Unprintable characters are escaped. Otherwise a right-to-left mark in a name could reverse the text around it.
+    """
     return shown_in_json(msgspec.json.encode(page_data).decode())
 
 
 def page(page_data: PageData) -> str:
-    """Return the HTML. Text from the log is data in it, never markup or script."""
+    """Return the report as an HTML document. Text from the log is escaped, so it cannot inject markup or script."""
     parts = files(__package__)
     html = parts.joinpath("page.html").read_text("utf-8")
     for mark, text in (

@@ -116,11 +116,11 @@ class PageBuilder:
         self._marks: list[Mark] = []
 
     def read(self, sources: Sequence[Source], upto: Mapping[str, int] | None = None) -> None:
-        """Add the new events of the same logs.
+        """Read the events that were appended to the logs since the last call, and add them to the page.
 
         Args:
-            sources: The logs, which may have been opened again.
-            upto: The last position of each, by name; None for their heads.
+            sources: The logs that this builder was created with. They may have been reopened since.
+            upto: The last position to read in each log, by the log's name; None to read each to its end.
 
         Raises:
             LogError: A log cannot be read.
@@ -155,7 +155,10 @@ class PageBuilder:
         return [replace(mark, lane=log.lanes[mark.lane], actor=actors[mark.actor]) for mark in page_data.marks]
 
     def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
-        """Return the events after a number, or the last `events_max` of them."""
+        """Return the page's data with the events whose number on the page is greater than `after`.
+
+        If `events_max` is not 0, at most that many of the latest events are included.
+        """
         cards = tuple(card for log in self._logs.values() for card in log.card_builder.cards)
         errors = tuple(error for log in self._logs.values() for error in log.errors)
         if only_log := self._logs.get(""):

@@ -75,7 +75,7 @@ class Lane(msgspec.Struct, kw_only=True):
         names: All the object's names.
         status: The object's status before the first event on the page.
         says: Other facts about the object before the first event on the page, as pairs of name and value.
-        node: The id of the node to which it belongs.
+        node: The id of the swarm node that the object belongs to, or "".
         group: The heading under which the row is shown: the name of that node, or else the name of the log.
         container_group: The name of a container's project, stack, pod or allocation.
     """
@@ -98,7 +98,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
         lane: An index into the page's lanes.
         actor: An index into the page's actors.
         cause: The position of the event that caused it, or 0.
-        asked: The event's `Cause.causation` if that is not another event's position, such as the name of a command.
+        asked: What triggered the event if that was not another event, such as the name of a command.
         status: The object's status after the event; "" if it no longer exists.
         says: Other facts after the event, as pairs of name and value.
         ended: The object no longer exists.
@@ -127,7 +127,7 @@ class FailureEntry(Failure, frozen=True, kw_only=True):
 
     Attributes:
         container_id: The container that failed, or "" for a failure of anything else.
-        output: The container's last lines of output until then.
+        output: The container's last lines of output before the failure.
     """
 
     container_id: str = ""
@@ -143,7 +143,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
         host: The host's name, or "" if the log does not have it.
         failures: The failures, newest first.
         cards: The containers that exist at `head`.
-        errors: The `cause` of each condition with the severity `error` that is open at `head`.
+        errors: A description of each problem (condition) with the severity `error` that the engine had at `head`.
         generation: Under `replay serve`, it changes when the server has dropped old events and numbered the rows anew.
     """
 
@@ -160,10 +160,11 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LaneBuilder:
-    """Turns the events of one log into lanes and marks.
+    """Turns the events of one log into the page's timeline: a row (`Lane`) per object, and a `Mark` per event.
 
     Args:
-        engine_state: The state before the first event. It is advanced.
+        engine_state: The state of all objects before the first event. The builder updates it in place as it adds
+            events.
     """
 
     def __init__(self, engine_state: StateAt) -> None:
@@ -196,7 +197,10 @@ class LaneBuilder:
                 self._marks.append(self._mark(recorded, lane, bad=bad))
 
     def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
-        """Return the events after a position, or the last `events_max` of them."""
+        """Return the timeline with the events after the position `after`.
+
+        If `events_max` is not 0, at most that many of the latest events are included.
+        """
         marks = [mark for mark in self._marks if mark.position > after]
         cut = max(0, len(marks) - events_max) if events_max else 0
         for lane in self._lanes:
@@ -300,7 +304,7 @@ def is_failure(event: Event, before: Any) -> bool:
 
 
 def status_of(state: Any) -> str:
-    """Return the status in one word, and the health of a container that has a health check."""
+    """Return an object's status in one word. A running container's health is added, as in `running (healthy)`."""
     status = getattr(state, "status", None)
     status_text = str(getattr(status, "value", status or "here"))
     health = getattr(getattr(state, "health", None), "status", None)

@@ -159,7 +159,7 @@ class PageServer(ThreadingHTTPServer):
     Args:
         address: The host and port to listen on.
         live: The page.
-        monitor: None if no engine runs on the log.
+        monitor: Supplies live data from the engine; None if no running engine writes this log.
         tls: None for plain HTTP.
 
     Raises:
@@ -184,7 +184,7 @@ class PageServer(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Decide whether a connection gets a thread."""
+        """Return whether to accept a new connection. It is refused if `CLIENTS_MAX` authenticated ones are open."""
         return self.connections.admit(request, client_address[0])
 
     def service_actions(self) -> None:

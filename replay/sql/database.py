@@ -1,4 +1,4 @@
-"""Writes the tables with sqlite-utils: to a file, or to a temporary database for one query."""
+"""Writes the event log as SQL tables, with sqlite-utils: to a file, or to a temporary database for one query."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ def export(logs: Sequence[LogRange], path: Path) -> None:
 
 
 def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
-    """Run one statement on the tables. It can change nothing, and open no other file.
+    """Run one SQL query on temporary tables that are built from the logs.
+
+    The query can neither change data nor open another file.
 
     Raises:
         SqlError: The statement is invalid, or is not a query.

@@ -35,7 +35,7 @@ _FOLDED_KINDS = ("container", "exec", "node", "service", "task")
 
 
 class RowCollector:
-    """Returns a row for each event, and collects those of the other tables on the way."""
+    """Converts events to rows of the SQL table `events`, and meanwhile collects the rows of the other tables."""
 
     def __init__(self) -> None:
         deciders = {decider.name: decider for decider in EVERY_DECIDER if decider.name in _FOLDED_KINDS}

@@ -37,7 +37,10 @@ class BuildRow(msgspec.Struct, kw_only=True):
 
 
 class ImageRow(msgspec.Struct, kw_only=True):
-    """An image. One that came back after a removal has the time and origin of its latest arrival."""
+    """A row of the table `images`.
+
+    If an image was removed and added again, its time and origin are those of the latest addition.
+    """
 
     id: str
     names: list[str] = []

@@ -1,1 +1,1 @@
-"""Verifies a log, its archive and what is derived from them, and makes verified backups."""
+"""Verifies an event log, its archive and the caches that are computed from them, and makes verified backups."""

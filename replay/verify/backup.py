@@ -1,8 +1,8 @@
 """`replay backup FOLDER`: a consistent copy of the log and its archive, also while an engine writes.
 
 A plain copy of `events.db` is not consistent: newer pages are in the write-ahead log beside it, and both change in the
-meantime. SQLite copies one transaction's view of the file. The manifest in that copy names the segments, whose files
-never change. Images, volumes and layers are not part of the log.
+meantime. SQLite's own copy is consistent, because it reads the file in one transaction. That copy lists the archive's
+files (segments), which never change and are copied next. Images, volumes and layers are not part of the log.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1, until: in
         log: The path of `events.db`.
         folder: An empty or new folder.
         keys: Also copy the keys of encrypted values.
-        processes: How many may share the verification.
+        processes: How many processes may verify the copy in parallel.
         until: Cut the copy of a swarm's log at this position; 0 keeps all of it.
 
     Raises:

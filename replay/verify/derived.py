@@ -38,7 +38,7 @@ Note = Callable[[str], None]
 
 
 class SavedView(NamedTuple):
-    """A row of views.db: a projection's state."""
+    """A row of views.db: the saved state of one view, which the engine computes from the log to answer queries."""
 
     name: str
     position: int
@@ -82,9 +82,11 @@ def read_views(path: Path) -> SavedViews:
 
 
 def check(path: Path, saved: SavedViews, find: Find, note: Note, feed: FeedComparison | None = None) -> None:
-    """Fold the log at `path`, and compare the state snapshots, the `saved` views and the `feed` with the result.
+    """Replay the log at `path`, and check that the data which the engine has computed from it is correct.
 
-    Differences are passed to `find`, and what could not be compared to `note`. Blocks for some microseconds per event.
+    That data is the state snapshots in the archive, the contents of views.db (`saved`), and the stored messages of
+    `/events` (`feed`). Differences are passed to `find`, and what could not be compared to `note`. Blocks for some
+    microseconds per event.
     """
     codec = EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
     try:

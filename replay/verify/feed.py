@@ -1,7 +1,7 @@
-"""Compares views-events.db with the log: the messages of `/events` are created again while the log is folded.
+"""Checks views-events.db, which stores the messages of the API's `/events`, by recreating them from the log.
 
-The file keeps messages of events that retention has removed, and later messages may contain names from those events.
-After the first gap in the log, messages can therefore not be created again, and nothing is compared.
+Retention deletes old events from the log, but the file keeps their messages, and later messages may contain names from
+those events. So the messages after the first gap in the log cannot be recreated, and are not compared.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class FeedComparison:
             self._read_next()
 
     def see(self, rows: Sequence[Row]) -> None:
-        """Check the next rows for gaps, which are removed events."""
+        """Check the positions of the log's next rows, and record the first gap. A gap means deleted events."""
         for row in rows:
             if row[0] != self._last + 1 and not self.gap:
                 self.gap = self._last + 1

@@ -43,7 +43,7 @@ _SIGNS_OF_A_BAD_COPY = frozenset({"file", "chain", "lost", "tail"})
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """A piece of damage.
+    """One problem that `replay verify` has found, such as a changed event or a damaged archive file.
 
     Attributes:
         position: The first affected event; 0 if unknown.
@@ -63,7 +63,8 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         position: The position of the last event.
         seal: The last commit's chain hash, in hexadecimal. Store it elsewhere to detect a rewritten chain.
-        notes: What could not be proven, and what was removed after a head was signed.
+        notes: Remarks that are not damage, such as checks that were not possible, or old events that were deleted after
+            the user signed the log with `replay head`.
     """
 
     events: int
@@ -92,9 +93,10 @@ def verify(
 
     Args:
         path: The path of `events.db`.
-        expect: The position and seal of each head that was stored elsewhere.
+        expect: Pairs of position and chain hash that were saved earlier, as by `replay head`. The log must match them.
         views: A views.db to compare with the log.
-        processes: How many may share a long archive. They are forked, so a caller with threads must pass 1.
+        processes: How many processes may check a long archive in parallel. They are forked, so a caller with threads
+            must pass 1.
 
     Raises:
         OSError: The file cannot be opened.

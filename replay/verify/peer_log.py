@@ -19,8 +19,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """The result of comparing two logs.
 
     Attributes:
-        compared: The last position that both have.
-        position: The first event that differs; 0 for equal logs.
+        compared: The last position that both logs have.
+        position: The position of the first event that differs; 0 for equal logs.
         here: That event in the first log, such as `secret:4f... secret.created@1`; "" if it is missing.
         there: That event in the second log.
     """

@@ -22,7 +22,7 @@ Note = Callable[[str], None]
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """An event about the segment that begins at `first`."""
+    """A log event that describes a file of the archive (a segment). `first` is the segment's first position."""
 
     position: int
     first: int
@@ -30,10 +30,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read(rows: Iterable[Row]) -> tuple[Record, ...]:
-    """Decode the `SegmentRecorded` events in stored rows.
+    """Decode the `SegmentRecorded` events, which describe the archive's files, from stored rows.
 
-    Unreadable rows are skipped. `check` still notices them, because the hash of the newest manifest or a count of
-    removed events then does not match.
+    Unreadable rows are skipped. `check` still notices them, because the recorded hash of the list of archive files, or
+    a count of removed events, then does not match.
     """
     parsed = []
     for position, stream, _, topic, state in rows:
@@ -55,15 +55,15 @@ def check(
     find: Find,
     note: Note,
 ) -> None:
-    """Compare the archive with the log's records about it.
+    """Check that the archive's files (segments), and the events missing from them, match what the log has recorded.
 
     Args:
-        segments: The manifest.
+        segments: The list of the archive's segments.
         missing: The number of missing events, by the first position of each readable segment.
-        recorded: The log's records, in order.
-        heads: The positions of heads that are stored elsewhere.
-        find: Receives the findings.
-        note: Receives what cannot be proven.
+        recorded: The log's events about segments, in order.
+        heads: The positions at which the user has saved the log's hash elsewhere, as with `replay head`.
+        find: Is called with the position, kind and message of each problem.
+        note: Is called with a message for each thing that cannot be proven.
     """
     if not segments:
         return
@@ -83,7 +83,7 @@ def check(
 
 
 def check_complete(missing: Mapping[int, int], find: Find) -> None:
-    """Check the log of a cluster. It needs no records, because nothing is ever removed from it."""
+    """Report any event that is missing from the archive of a swarm's log. A swarm never deletes old events."""
     for first, count in missing.items():
         if count:
             find(first, "removed", f"{count} events of this segment are missing, and a swarm's log keeps all events")

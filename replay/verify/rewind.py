@@ -24,10 +24,12 @@ from replay.log.reader import LogReader
 
 
 def rewind(path: Path, position: int) -> None:
-    """Keep only the whole commits up to a position.
+    """Truncate a copy of a swarm's log at a position.
+
+    Events that were written in one commit stay together: a commit that extends beyond the position is dropped.
 
     Raises:
-        LogError: The swarm was not complete by then, or the file cannot be read or written.
+        LogError: The swarm was not yet fully initialized at that position, or the file cannot be read or written.
         OSError: A segment cannot be written.
     """
     archive = _archived_until(path, position)

@@ -1,7 +1,8 @@
-"""Verifies the archive: every segment against the manifest, every event against the chain.
+"""Verifies the archive of old events: each file (segment) against the list of files, each event against its hash.
 
-A long archive is divided among several processes; the manifest contains the seal before each segment, so each can begin
-anywhere. An unreadable block is reported with its positions, and the seal in the next block is used to continue.
+A long archive is divided among several processes. Each process can begin at any segment, because the list has the chain
+hash before each one. An unreadable block is reported with its positions, and the check continues from the chain hash in
+the next block.
 """
 
 from __future__ import annotations
@@ -26,15 +27,16 @@ PARALLEL_SEGMENTS_MIN = 16
 
 
 class WalkResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found in a range of segments.
+    """The result of verifying consecutive files (segments) of the log's archive.
 
     Attributes:
         events: The number of events.
         commits: The number of commits.
-        seals: The chain hashes by position: at the requested ones where a commit ends, and at each segment's end.
+        seals: Chain hashes by position. There is one for the end of each segment, and for each requested position at
+            which a commit ends.
         findings: Tuples of position, kind and message.
         missing: The number of missing events, by the first position of each readable segment.
-        records: The log's records about segments, as stored.
+        records: The undecoded rows of the events that describe segments.
     """
 
     events: int = 0
@@ -46,13 +48,13 @@ class WalkResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def walk(archive: Archive, find: Find, *, head_positions: frozenset[int], processes: int) -> WalkResult:
-    """Check the whole archive. Blocks; damage never raises an exception.
+    """Verify all files of the log's archive. This call blocks. Damage is reported to `find`, and never raised.
 
     Args:
-        archive: The archive, with its manifest read.
-        find: Receives the findings.
-        head_positions: The positions whose seals are needed.
-        processes: How many may share a long archive.
+        archive: The archive, whose list of files has been read.
+        find: Is called with the position, kind and message of each problem.
+        head_positions: The positions whose chain hashes the result must include, to compare them with saved ones.
+        processes: How many processes may check a long archive in parallel.
     """
     segments = archive.segments
     parts = processes if len(segments) >= PARALLEL_SEGMENTS_MIN else 1

@@ -23,11 +23,11 @@ _UNSIGNED_LINE = regexp.compile(r"(\d+):([0-9a-f]{64})")
 
 
 class HeadError(ValueError):
-    """An invalid head, or one with another signer."""
+    """A head (a saved log position with its hash) or a signing key is invalid, or the wrong key signed the head."""
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """The end of a log at some time.
+    """A log's last position and chain hash at some time. If it is stored elsewhere, it exposes later tampering.
 
     Attributes:
         seal: The chain hash, in hexadecimal.
@@ -41,17 +41,17 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def sign(head: Head, key: Ed25519PrivateKey) -> str:
-    """Return the signed line."""
+    """Sign a log's position and chain hash, and return them as the line that `replay head` prints."""
     text = f"ishmael-head:1:{head.position}:{head.seal}:{head.time_ns}:{public_of(key)}"
     return f"{text}:{key.sign(text.encode()).hex()}"
 
 
 def read(text: str, signer: str = "") -> Head:
-    """Parse a signed line, or POSITION:SEAL.
+    """Parse a saved log position with its chain hash: a signed line from `replay head`, or `POSITION:HASH`.
 
     Args:
         text: The line.
-        signer: The public key that must have signed it; "" for any, or none.
+        signer: The public key that must have signed the line. With "", any signer and unsigned lines are accepted.
 
     Raises:
         HeadError: The line or its signature is invalid, or another key has signed it.
@@ -74,9 +74,9 @@ def read(text: str, signer: str = "") -> Head:
 
 
 def read_all(value: str, signer: str = "") -> list[Head]:
-    """Parse the value of `--head`: one head, or the path of a file with one per line.
+    """Parse the value of `--head`: one line from `replay head`, or the path of a file of such lines.
 
-    Empty lines, and those that begin with `#`, are ignored.
+    A line may also be an unsigned `POSITION:HASH`. Empty lines, and those that begin with `#`, are ignored.
 
     Raises:
         HeadError: A head is invalid, or the file has none.
@@ -92,7 +92,7 @@ def read_all(value: str, signer: str = "") -> list[Head]:
 
 
 def new_key(path: Path) -> Ed25519PrivateKey:
-    """Create a key, and write it to a new file with mode 0600 (PKCS #8, PEM).
+    """Create an ed25519 signing key, and write it to a new file with mode 0600 (PKCS #8, PEM).
 
     Raises:
         OSError: The file exists, or cannot be written.

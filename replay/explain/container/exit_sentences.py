@@ -98,7 +98,10 @@ class Formatter(msgspec.Struct, frozen=True):
         return f"{past} when the log ends, {self.times.at(self.log_end)}" if self.log_end else present
 
     def running(self, since: int, *, again: bool = False) -> str:
-        """Return `has been running since 03:12:04 CET`."""
+        """Say since when the container has been running, as in `has been running since 03:12:04 CET`.
+
+        The phrase is in the past tense if the run is known to have ended later, or if the log no longer grows.
+        """
         more = " again" if again else ""
         when = self.times.since(since)
         if self.run_end:
@@ -108,7 +111,7 @@ class Formatter(msgspec.Struct, frozen=True):
 
 
 def ending(run: Run, host_events: HostEvents, formatter: Formatter) -> Ending:
-    """Explain the end of a run. The run must have one."""
+    """Explain why a run of a container ended. The run must have exited, or failed to start."""
     if run.exited is None:
         return _failed_start(run, host_events, formatter)
     exited = run.exited
@@ -246,7 +249,10 @@ def _unobserved_ending(run: Run, exited: c.ContainerExited, host_events: HostEve
 
 
 def went_down(seen_at: int, times: LocalTime) -> str:
-    """Return the sentence about a power failure, without its full stop. Its exact time is not known."""
+    """Return a sentence, without its full stop, which says that the host went down without a shutdown.
+
+    The log has no exact time for such a failure. `seen_at` is when the host was last known to be up, in ns, or 0.
+    """
     if not seen_at:
         return "The host went down without a shutdown"
     return f"The host was last known to be up {times.at(seen_at)}. Then it went down without a shutdown"
@@ -324,7 +330,7 @@ def _waits_for_memory(host: HostConfig) -> bool:
 
 
 def shortage_verb(host: HostConfig) -> str:
-    """Say what the kernel did to a process that ran out of memory."""
+    """Return the verb for what the kernel does to a process that runs out of memory: `killed` or `suspended`."""
     return "suspended" if _waits_for_memory(host) else "killed"
 
 
@@ -381,7 +387,7 @@ def _restart_reason(run: Run) -> str:
 
 
 def network_owner(run: Run) -> str:
-    """Name the container whose network a run has lost."""
+    """Return the name of the container whose network this run shared, as with `--network container:NAME`."""
     assert run.state.shared_network is not None, "only a shared network is lost"
     return run.state.shared_network.owner_name
 

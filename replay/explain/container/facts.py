@@ -1,4 +1,4 @@
-"""Assembles the explanation of a container: the verdict, and the facts that are listed below it.
+"""Assembles the answer of `replay why CONTAINER`: the main sentences (the verdict), and the facts listed below them.
 
 The verdict is written in state_sentences.py and exit_sentences.py.
 """
@@ -54,7 +54,8 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
         log: The log of its host.
         stream: The container's stream.
         times: Formats the times.
-        data_root: Where its output and keys are looked for.
+        data_root: The engine's data directory. The container's output and the key to its health checks' output are read
+            from there.
         log_end: The time (ns) of the last event of a log that no longer grows, else 0.
     """
     history = history_of(with_probe_output(log.history(stream), data_root))

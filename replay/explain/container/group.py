@@ -57,7 +57,10 @@ def label_value(reference: str) -> str:
 
 
 def find_members(events: Iterable[Recorded], reference: str) -> Members | None:
-    """Return the containers of the group that a reference means, or None if the events create none.
+    """Find all containers of the Kubernetes pod or Nomad allocation that a user has named.
+
+    `reference` is `NAMESPACE/POD`, or the beginning of an allocation's id. The result is None if none of the events
+    creates such a container.
 
     Raises:
         AmbiguousNameError: The reference is the beginning of several allocations' ids.
@@ -148,13 +151,16 @@ class _Member:
 def why_group(
     log: Log, found: Members, times: LocalTime, data_root: Path | None = None, *, log_end: int = 0
 ) -> Explanation:
-    """Explain the member of a group that failed, or else the one that changed last, and list all members.
+    """Explain a Kubernetes pod or a Nomad allocation through one of its containers, and list the status of all.
+
+    A container that failed is preferred. Further preferences are for an application's container over the sandbox, for
+    one that runs, and for the one that started or ended last.
 
     Args:
         log: The log of the group's host.
         found: The group's containers.
         times: Formats the times.
-        data_root: Where output and keys are looked for.
+        data_root: The engine's data directory, which has the containers' output and encryption keys.
         log_end: The time (ns) of the last event of a log that no longer grows, else 0.
     """
     members = [_Member(log, streams, Formatter(name, times, log_end)) for name, streams in found.streams.items()]

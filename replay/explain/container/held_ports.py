@@ -1,6 +1,7 @@
-"""Finds out whether the engine held a container's published ports, which makes new connections wait.
+"""Finds out whether the engine kept a container's published ports open while no container served them.
 
-The hold may be the container's own, or that of the container that it replaced.
+During such a *hold*, new connections wait instead of being refused. The hold may have begun when this container
+stopped, or when the container that it replaced did.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ EVENTS_MAX = 20_000
 
 
 def held_ports(log: Log, history: ContainerHistory) -> Iterator[Change]:
-    """Yield at most one `Change` that describes a hold on the container's published ports.
+    """Yield at most one line for `replay why` which says that the engine held the container's published ports.
 
-    It is the last hold during the container's last run, or else the hold that was in force when that run started.
+    While a port is held, as during a restart, new connections wait instead of being refused. The line describes the
+    last hold of the container's last run, or else the hold that was in force when that run started.
     """
     if not history.runs:
         return

@@ -21,13 +21,14 @@ EVENTS_MAX = 5_000
 
 
 class HostEvents(msgspec.Struct, frozen=True, kw_only=True):
-    """What happened to the engine around the end of a container.
+    """The engine's starts and failures around the time at which a container exited or failed to start.
 
     Attributes:
-        started: The engine's last start before the end.
-        started_position: The position of that event.
-        started_again: The engine's first start after the end.
-        supervisor_lost: The last loss of the supervisor between `started` and the end.
+        started: The engine's last start before the container ended.
+        started_position: The log position of `started`.
+        started_again: The engine's first start after the container ended.
+        supervisor_lost: The last time, between `started` and the container's end, that the engine lost the supervisor
+            (the parent process of all containers).
         port_holder: Given a host configuration and one of its host addresses and ports, returns the container that was
             using that address and port at the time.
     """
@@ -40,7 +41,10 @@ class HostEvents(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def host_events_around(log: Log, position: int) -> HostEvents:
-    """Return what happened around a position."""
+    """Search the log around a position for the engine's previous and next start, and for a loss of the supervisor.
+
+    The supervisor is the parent process of all containers. At most `EVENTS_MAX` events are read in each direction.
+    """
     before: list[Recorded] = []
     for recorded in islice(log.newest_first(upto=position), EVENTS_MAX):
         if recorded.kind == "daemon":
@@ -56,7 +60,11 @@ def host_events_around(log: Log, position: int) -> HostEvents:
 
 
 def host_events_among(log: Log, events: Sequence[Recorded], position: int) -> HostEvents:
-    """Like `host_events_around`, for a caller that has the engine's own events already."""
+    """Pick from `events` the engine's last start before a log position, and its first start after it.
+
+    The result also says whether the engine lost the supervisor, the containers' parent process, between that last start
+    and the position. Unlike `host_events_around`, this does not search the log for these events.
+    """
     host_events = HostEvents(port_holder=partial(_port_holder, log, position))
     for recorded in events:
         match recorded.event:

@@ -49,7 +49,10 @@ NetworkName = Callable[[str], str]
 def recent_changes(
     log: Log, history: ContainerHistory, verdict: Verdict, network_name: NetworkName
 ) -> tuple[Change, ...]:
-    """Return the most important changes, oldest first, without those that the verdict mentions."""
+    """Return the most important changes around a container's current state, such as a new memory limit, oldest first.
+
+    `verdict` has the main sentences of `replay why`. Changes that those sentences already report are left out.
+    """
     changes = [
         *_replacement(log, history, verdict),
         *_address_changes(history, network_name),
@@ -197,7 +200,7 @@ def _connect_request(history: ContainerHistory, connected: Recorded, network_id:
 
 
 def docker_id_in(name: str) -> str:
-    """Return Docker's id if `name` is the temporary name of a container during its import, else ""."""
+    """Return the id that a container had in Docker, if `name` is its temporary name during an import; else ""."""
     docker_id = name.removeprefix(IMPORT_PREFIX)
     return docker_id if docker_id != name and len(docker_id) == ID_LENGTH else ""
 

@@ -25,7 +25,10 @@ CONTAINERS_MAX = 100
 
 
 def requested_ends(log: Log, events: Iterable[Recorded], times: LocalTime) -> tuple[str, ...]:
-    """Return a sentence for each of the latest requested ends, oldest first.
+    """Return a sentence for each of the last few containers that a client stopped, killed or removed, oldest first.
+
+    Containers that run again or were replaced are left out. So are failures, and the containers of Kubernetes and
+    Nomad.
 
     Args:
         log: The log of the host.

@@ -54,7 +54,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_lost(self) -> bool:
-        """Whether it ended unobserved, because the host or the supervisor went down."""
+        """Whether the engine could not observe the run's exit, because the host or the supervisor process went down."""
         return self.exited is not None and self.exited.lost
 
     @property
@@ -63,7 +63,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def memory_peak_bytes(self) -> int:
-        """The most memory that it has used; 0 if unknown."""
+        """The peak memory use of this run; 0 if unknown."""
         source = self.usage or self.exited
         return (source.memory_peak_bytes or 0) if source is not None else 0
 
@@ -73,14 +73,15 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def end(self) -> Recorded | None:
-        """The exit, or the failed start."""
+        """The event that ended this run: its exit or its failed start. None if the run has not ended."""
         return self.exit or self.failed_start
 
     @property
     def ended_at(self) -> int:
-        """The time (ns) of the end; 0 without one.
+        """The time (ns) at which this run exited or failed to start; 0 if it has not ended.
 
-        It is the time that `replay log` prints, unless the end was recorded much later because no engine ran.
+        Normally this is when the event was recorded, so that it matches `replay log`. If the event was recorded much
+        later, as when no engine was running, the time of the exit itself is used.
         """
         if self.end is None or not isinstance(self.end.event, c.ContainerExited | c.ContainerStartFailed):
             return 0
@@ -124,9 +125,9 @@ class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def restarts(self) -> tuple[Run, ...]:
-        """The runs of the latest restart loop, oldest first: consecutive runs that the restart policy each restarted.
+        """The runs of the container's latest restart loop, oldest first. The restart policy restarted each of them.
 
-        The series does not reach back beyond a start by a person, or beyond a run longer than `LONG_RUN_NS`.
+        The loop does not reach back beyond a start that a client requested, or beyond a run longer than `LONG_RUN_NS`.
         """
         series: list[Run] = []
         following: Run | None = None
@@ -142,10 +143,10 @@ class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def history_of(events: Sequence[Recorded]) -> ContainerHistory:
-    """Divide a container's own events into runs.
+    """Divide the events of one container into runs. A run lasts from one start request to the next.
 
     Raises:
-        AssertionError: They contradict each other.
+        AssertionError: The events contradict each other.
     """
     state = DECIDER.initial(events[0].key)
     runs: list[Run] = []
@@ -238,7 +239,7 @@ def unhealthy_since(run: Run) -> Recorded | None:
 
 
 def unhealthy_restart(run: Run) -> Recorded | None:
-    """Return the engine's request to restart the container because this run was unhealthy."""
+    """Return the event with which the engine asked to restart this run as unhealthy; None if there is none."""
     for recorded in run.events:
         if isinstance(recorded.event, c.ContainerStopRequested) and recorded.event.unhealthy_restart:
             return recorded
@@ -246,14 +247,17 @@ def unhealthy_restart(run: Run) -> Recorded | None:
 
 
 def is_restarted_for_network(run: Run) -> bool:
-    """Return whether the run had lost its shared network when the engine asked to restart it."""
+    """Return whether the engine restarted this run as unhealthy after the run had lost its network.
+
+    A container with `--network container:NAME` loses its network when that other container stops.
+    """
     restart = unhealthy_restart(run)
     lost = run.last(c.ContainerNetworkLost)
     return restart is not None and lost is not None and lost.position < restart.position
 
 
 def deciding_health_check(run: Run) -> Recorded | None:
-    """Return the report of health that led to the run's restart, or else the latest one."""
+    """Return the health report that made the engine restart this run, or else the run's latest report, if any."""
     restart = unhealthy_restart(run)
     if restart is None or is_restarted_for_network(run):
         return run.last(c.ContainerHealthReported)
@@ -262,7 +266,10 @@ def deciding_health_check(run: Run) -> Recorded | None:
 
 
 def disconnections(run: Run) -> Iterator[Recorded]:
-    """Yield the disconnections by people from networks that the container has not rejoined."""
+    """Yield an event for each network that a client disconnected the container from during this run.
+
+    A network is left out if the container was connected to it again before the run ended.
+    """
     by_network: dict[str, Recorded] = {}
     for recorded in run.before_end:
         match recorded.event:

@@ -40,7 +40,10 @@ PHASES = {
 
 
 def slow_start_facts(log: Log, history: ContainerHistory) -> Iterator[tuple[str, str]]:
-    """Yield a line such as `took 34 s: 28 s to pull its image, 6.0 s until its health check passed`."""
+    """Yield a line that says where the time went, if the container's latest start took at least `SLOW_NS`.
+
+    An example is `took 34 s: 28 s to pull its image, 6.0 s until its health check passed`.
+    """
     if not history.runs:
         return
     phases = _phases_of_run(history.runs[-1])

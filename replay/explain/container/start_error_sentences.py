@@ -1,6 +1,7 @@
-"""Translates Docker's errors of a container's start into plain sentences. Pure.
+"""Translates Docker's error messages for a failed container start into plain sentences. Pure.
 
-A table has the common errors. Others are shown unchanged, without the names of the programs that passed them on.
+Common errors have their own wording. Others are shown as they are, but without prefixes such as `OCI runtime create
+failed: `.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ def start_reason(error: str, code: int, port_holder: PortHolder, port_program: s
     Args:
         error: The recorded error.
         code: The recorded exit code.
-        port_holder: Finds the container that had a port.
-        port_program: The program outside the engine that had it; see ContainerStartFailed.
+        port_holder: Given a host address and port, returns the name of the container that was using them, or "".
+        port_program: Describes the program outside the engine that was using the port, or is "".
     """
     error = without_preamble(error)
     port_conflict = _PORT_TAKEN.search(error)
@@ -82,5 +83,5 @@ def start_reason(error: str, code: int, port_holder: PortHolder, port_program: s
 
 
 def without_preamble(error: str) -> str:
-    """Remove the names of the programs that passed an error on."""
+    """Remove prefixes such as `OCI runtime create failed: ` from an error message, and its final full stop."""
     return _PREAMBLE.sub("", error).strip().rstrip(".")

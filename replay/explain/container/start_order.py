@@ -19,7 +19,11 @@ ORDER_LENGTH_MAX = 12
 
 
 def order_facts(log: Log, history: ContainerHistory, times: LocalTime) -> Iterator[tuple[str, str]]:
-    """Yield the lines about the dependencies of the pending start, or else of the last one."""
+    """Yield the lines of `replay why` about a container's dependencies, such as `waited for` and `start order`.
+
+    If the container is waiting to be restarted, they describe that pending start. Otherwise they describe its last
+    start.
+    """
     if not history.runs:
         return
     run = history.runs[-1]
@@ -53,9 +57,10 @@ def _dependencies(recorded: Recorded) -> tuple[Dependency, ...]:
 
 
 def deferrals_after(events: tuple[Recorded, ...]) -> list[Recorded]:
-    """Return the `ContainerStartDeferred` events that belong to the next start after `events`.
+    """Return the events which say that a container's next start had to wait for its dependencies.
 
-    Deferrals before the last `ContainerRestartScheduled` belong to a cancelled start, and are left out.
+    `events` are those of the run before that start. A `ContainerStartDeferred` before the last
+    `ContainerRestartScheduled` belongs to a cancelled start, and is left out.
     """
     deferrals: list[Recorded] = []
     for recorded in events:

@@ -129,7 +129,10 @@ def _restarts(history: ContainerHistory, ended: Ending, formatter: Formatter) ->
 
 
 def earlier_restarts(history: ContainerHistory) -> tuple[Run, ...]:
-    """Return the restarts that led to the last run."""
+    """Return the runs of the restart loop that led up to the container's last run, oldest first.
+
+    The result is empty if a client, and not the engine, started the last run.
+    """
     last = history.runs[-1]
     if is_person(last.request.cause.actor):
         return ()

@@ -1,4 +1,7 @@
-"""Describes what a container's latest ended run has used. What the host did not measure is left out."""
+"""Describes the memory, CPU, disk and network use of a container's last finished run.
+
+Values that the host did not measure are left out.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ DEFAULT_PERIOD_US = 100_000
 
 
 def usage_facts(history: ContainerHistory) -> Iterator[tuple[str, str]]:
-    """Yield the lines about memory, CPU, disk and network."""
+    """Yield the lines of `replay why` about the memory, CPU, disk and network use of the last run that has exited."""
     ended = [run for run in history.runs if run.exited is not None]
     if not ended or (usage := ended[-1].usage) is None:
         return

@@ -1,4 +1,7 @@
-"""The conditions of an engine (docs/reference/monitoring.md), as failures for `replay why` and for the report."""
+"""Lists an engine's conditions as failures, for `replay why` and for the report.
+
+A condition is a problem that the engine reports while it lasts, such as a full disk (docs/reference/monitoring.md).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,11 @@ CLEARED_MAX = 10
 
 
 def condition_failures(reader: LogReader, first: int, last: int) -> Iterator[Failure]:
-    """Yield the conditions that still held at the position `last`, and those that were cleared from `first` on."""
+    """Yield a `Failure` for the problems (conditions), such as a full disk, that the engine had in a range of the log.
+
+    These are all that were still open at the position `last`, and the latest `CLEARED_MAX` that ended between `first`
+    and `last`.
+    """
     raised: dict[str, Recorded] = {}
     cleared: list[tuple[Recorded, Recorded]] = []
     for recorded in reader.history(f"conditions:{HOST}", upto=last):

@@ -55,9 +55,10 @@ _TROUBLES = (
 
 
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
-    """Yield only those events from position `first` on that `failures` needs to see.
+    """Yield the events from position `first` on that may be needed to list a host's failures.
 
-    They are few even on a busy host, so the caller need not keep the whole range in memory.
+    This is a filter for the input of `failures`. Few events pass it even on a busy host, so the caller need not keep
+    the whole range in memory.
     """
     has_refusals = False
     latest = 0
@@ -75,11 +76,11 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
 def failures(
     log: Log, events: Sequence[Recorded], network_name: Callable[[str], str], *, log_end: int = 0
 ) -> tuple[Failure, ...]:
-    """Return the failures among consecutive events, newest first.
+    """Return what went wrong on a host during a range of its log, newest first.
 
     Args:
-        log: The log of the events, which also has those before them.
-        events: All events of a range, or its `suspects`.
+        log: The host's log. A container's earlier events are read from it.
+        events: All events of the range, or those that the function `suspects` has selected from it.
         network_name: Returns the name for a network's id.
         log_end: The time (ns) of the last event of a log that no longer grows, else 0.
     """

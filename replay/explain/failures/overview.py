@@ -20,7 +20,11 @@ from replay.output.local_time import LocalTime
 
 
 def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[Recorded]) -> tuple[Failure, ...]:
-    """Return the failures among consecutive events of one of the logs, newest first."""
+    """Return what went wrong during a range of a host's or a swarm's log, newest first.
+
+    `events` are that range of `reader`. `sources` are all open logs: a node's own log can explain a failure in the
+    swarm's.
+    """
     if events and reader.is_of_cluster:
         swarm = SwarmExplainer(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
         swarm_failures = (*swarm.failures(events), *TaskExplainer(swarm).failures(events))

@@ -1,6 +1,7 @@
 """Answers `replay why` for a swarm, its nodes, secrets and configs, and lists the swarm's failures.
 
-The swarm's log knows only that a node fell silent. The node's own log, if it was given, says why.
+The swarm's log records that a node stopped answering, but not why. The reason is taken from the node's own log, if the
+user has passed that log too.
 """
 
 from __future__ import annotations
@@ -66,7 +67,11 @@ class SwarmExplainer:
     def explanation_of(
         self, events: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False
     ) -> Explanation:
-        """Return an explanation with the latest events of its object. Facts without a value are left out."""
+        """Build the answer of `replay why` for a swarm object, with `text` as its main sentences.
+
+        `events` are the object's history, and the latest notable ones are listed. `facts` are further lines, as pairs
+        of name and value. A pair with an empty value is left out.
+        """
         recent = [recorded for recorded in events if is_notable(recorded)][-RECENT_EVENTS_MAX:]
         return Explanation(
             stream=events[0].stream,
@@ -260,7 +265,7 @@ class SwarmExplainer:
         return next((returned_ns for returned_ns in returns if returned_ns > time_ns), math.inf)
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
-        """Yield the newest failures among some events, newest first."""
+        """Yield the latest failures of the swarm and its nodes in `events`, newest first, at most `FAILURES_MAX`."""
         described = ((recorded, self._failure(recorded)) for recorded in reversed(events))
         for recorded, text in islice((pair for pair in described if pair[1]), FAILURES_MAX):
             time_ms = recorded.time_ns / 1e6

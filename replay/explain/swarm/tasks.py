@@ -230,7 +230,7 @@ class TaskExplainer:
         )
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
-        """Yield one failure for all tasks of a service that had the same error."""
+        """Yield the task failures in `events`. Tasks of one service that had the same error count as one failure."""
         by_error: dict[tuple[str, str], list[Recorded]] = {}
         for recorded in events:
             if isinstance(recorded.event, task.TaskEnded | task.TaskReported):
