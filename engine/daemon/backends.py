@@ -1,4 +1,7 @@
-"""Creates the operations that only the API uses, and collects them with those that the reactors share."""
+"""Assembles `Backends`, the collection of operations that the API's routes call.
+
+Operations that only the API uses are created here. The others are shared with the reactors, and are taken from them.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def create_backends(
     *,
     read_only: bool,
 ) -> Backends:
-    """Return what the API uses. The sampler of `docker stats` is started in the nursery."""
+    """Create the operations that the API's routes call, and start the sampler of `docker stats` in `nursery`."""
     retention = reactors.retention
     sizes = reactors.sizes
     swarm = SwarmAccess(store, retention, None if read_only else _swarm_backend(drivers, reactors))

@@ -304,9 +304,9 @@ def _load_tls(config: DaemonConfig) -> TlsTerminator | None:
 
 
 async def examine(config: DaemonConfig, repair: bool, confirmed: Sequence[str] = ()) -> tuple[Outcome, ...]:
-    """Compare the log of a stopped engine with the machine, and optionally repair the differences.
+    """Compare the event log of a stopped engine with the host's actual state, and with `repair` fix the differences.
 
-    See `Drift.repair` for `confirmed`.
+    Some repairs need a person's consent. `confirmed` names the subjects for which it was given, such as a lost volume.
 
     Raises:
         ConfigError: The data root cannot be opened.
@@ -323,20 +323,24 @@ def remote_type(path: str) -> str:
 
 
 async def check_supervisor(config: DaemonConfig) -> bool:
-    """Return whether an engine of this build would take over an outdated supervisor. Changes nothing.
+    """Check that an engine of this build could use the running supervisor, and return whether that is outdated.
+
+    The supervisor is the process that keeps containers running while the engine restarts. This changes nothing.
 
     Raises:
-        ConfigError: It would refuse the running supervisor.
+        ConfigError: The engine would refuse the running supervisor.
     """
     with explained():
         return await Connection(config.exec_root, config.data_root).check_version()
 
 
 async def end_containers(config: DaemonConfig, container_ids: Collection[str]) -> None:
-    """Kill containers without an engine, and wait for their end. The caller has locked the roots.
+    """Kill containers while no engine is running, and wait until they have exited.
+
+    The caller must hold the locks of the data root and the exec root.
 
     Raises:
-        ConfigError: One has not ended.
+        ConfigError: A container has not exited.
     """
     if not container_ids:
         return
@@ -349,14 +353,16 @@ async def end_containers(config: DaemonConfig, container_ids: Collection[str]) -
 
 
 async def teardown(config: DaemonConfig) -> None:
-    """Run `Engine.teardown` on the data root of a stopped engine."""
+    """Stop all containers of a stopped engine, and remove its networks from the kernel (`Engine.teardown`)."""
     async with unserved(config) as engine:
         await engine.teardown()
 
 
 @asynccontextmanager
 async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
-    """Run an engine without sockets, for a command that works on its data. Restart policies start nothing.
+    """Run an engine that serves no API, for a maintenance command such as `ishmaeld teardown`.
+
+    Restart policies do not start any container in it.
 
     Raises:
         ConfigError: The engine cannot start, or its log is damaged.

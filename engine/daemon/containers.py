@@ -42,7 +42,10 @@ from engine.reactors.volume.mounts import VolumeMounts
 
 
 class ContainerParts:
-    """The files, networks, devices and specs of containers. The builder and the plugins use them too."""
+    """The helpers that set up a container's storage, network, devices and process spec.
+
+    The container reactors share them with the builder and the plugins.
+    """
 
     def __init__(
         self,
@@ -66,10 +69,13 @@ class ContainerParts:
 
 
 class ContainerReactors:
-    """The reactors of containers: life cycle, execs, health and names. They run after reconciliation.
+    """The background tasks that manage containers: their life cycle, execs, health checks, limits and DNS names.
+
+    They are started after the engine has reconciled its event log with the host.
 
     Args:
-        other_ended: See `ExitRecorder`.
+        other_ended: Called with the exit of a process that belongs to no container, such as a build step. It returns
+            True if the process's owner cleans up after it.
     """
 
     def __init__(
@@ -119,7 +125,7 @@ class ContainerReactors:
         )
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Execute the effects that all containers require now, then follow the log from `after`."""
+        """Do the pending work of all containers, such as starts, then react to events after log position `after`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.network.names.follow, after, name="names")
             run_forever(nursery, "egress", self.network.egress.record_periodically)

@@ -30,7 +30,10 @@ class DaemonEventRecorder:
         self._host = host
 
     async def begin(self) -> None:
-        """Record the start. Call it before recovery, because the previous engine's end explains what recovery finds."""
+        """Record in the event log that the engine has started, and whether the previous one had crashed.
+
+        Call it before recovery, so that the crash or reboot is recorded before the damage that it explains.
+        """
         now = self._store.clock.now_ns()
         started = ReportDaemonStarted(
             engine_id=self._engine_id,
@@ -64,7 +67,7 @@ class DaemonEventRecorder:
 
 
 def start_message(event: DaemonStarted) -> str:
-    """Return the line about a start for the engine's log."""
+    """Return the message that is logged when the engine starts. It mentions an upgrade, a crash or a reboot."""
     engine = f"engine {event.version} started"
     if event.upgraded_from:
         engine += f", upgraded from {event.upgraded_from}"

@@ -139,7 +139,10 @@ class Engine:
 
     @asynccontextmanager
     async def running(self, *, applies_restart_policies: bool = True) -> AsyncIterator[Engine]:
-        """Start all parts, and stop them in reverse order. Containers continue."""
+        """Start all parts of the engine for the block, and stop them in reverse order afterwards.
+
+        Containers keep running.
+        """
         self._began = trio.current_time()
         async with AsyncExitStack() as stack:
             try:
@@ -166,9 +169,9 @@ class Engine:
             await recorder.end()
 
     async def until_booted(self) -> None:
-        """Wait for the containers that start with the engine.
+        """Wait, for a limited time, until restart policies have started their containers after the engine's start.
 
-        As with dockerd, a systemd unit that is ordered after the engine then finds them running.
+        As with dockerd, a systemd unit that is ordered after the engine then finds these containers running.
         """
         if not (self.damage or self.is_replacing_supervisor):
             with trio.move_on_after(BOOT_S_MAX + (0 if self.config.live_restore else SURVIVORS_S)):
@@ -329,16 +332,19 @@ class Engine:
         return ConditionMonitor(store, in_memory, probes)
 
     async def examine(self) -> tuple[Outcome, ...]:
-        """Compare the log of a stopped engine with the machine. Changes nothing."""
+        """Return the differences between a stopped engine's event log and the host's actual state. Changes nothing."""
         async with self._opened():
             await self._reactors.plugins.recover()
             return await self._reactors.drift.inspect()
 
     async def recover(self, confirmed: Collection[str] = ()) -> tuple[Outcome, ...]:
-        """Repair the differences as a start would, and return them with their outcomes. Nothing is served.
+        """Repair the differences between the event log and the host, as a start would, but without serving the API.
+
+        Return each difference with the outcome of its repair.
 
         Args:
-            confirmed: See `Drift.repair`.
+            confirmed: The subjects, such as the name of a lost volume, for which a person has approved a repair that
+                needs consent.
         """
         async with self._opened():
             await self._reactors.plugins.recover()
@@ -375,12 +381,12 @@ class Engine:
     async def watch_conditions(
         self, validities: Callable[[], Mapping[str, tuple[int, int]]], socket_files: Collection[str] = ()
     ) -> None:
-        """Probe the host and record its conditions, until cancelled.
+        """Check the engine and its host for problems ("conditions"), and record their changes, until cancelled.
 
-        An engine that is read-only because of damage returns at once: that damage is its only condition.
+        If the engine is read-only because its event log is damaged, this returns at once.
 
         Args:
-            validities: See `checks.certificates`.
+            validities: Returns the start and the end (ns) of each TLS certificate's validity, by file path.
             socket_files: The paths of the API's unix sockets.
         """
         self._socket_files = socket_files
@@ -422,7 +428,7 @@ class Engine:
         )
 
     async def stop_containers(self, cause: Cause = shutdown.CAUSE) -> None:
-        """Stop all containers with the engine, and unmount their volumes."""
+        """Stop all containers because the engine is shutting down, and unmount their volumes."""
         self._reactors.cancel_workflows()
         await self._reactors.swarm.stop()  # first, or it would replace its tasks
         async with cancelled_at_exit() as nursery:
@@ -445,7 +451,10 @@ class Engine:
 
     @property
     def is_replacing_supervisor(self) -> bool:
-        """Whether `replace_supervisor` is due. An earlier engine may have begun it."""
+        """Whether a replacement of the supervisor was requested and has not ended yet.
+
+        If so, `replace_supervisor` must be called. The request may date from before the engine's last restart.
+        """
         return not self.damage and self.store.log.state(catalog.DAEMON, self.store.engine_id).is_replacing_supervisor
 
     async def until_replacement_is_requested(self) -> None:
@@ -472,7 +481,10 @@ class Engine:
         await self.store.log.execute(report, cause=shutdown.CAUSE)
 
     async def teardown(self) -> None:
-        """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""
+        """Stop all containers, remove the engine's networks from the kernel, and end the supervisor.
+
+        The engine's next start then finds the host as after a reboot.
+        """
         await self._reactors.drift.stop_watching()
         await self.stop_containers(shutdown.TEARDOWN)
         await self._reactors.swarm.teardown()
@@ -484,8 +496,8 @@ class Engine:
     async def yield_networks(self, names: Collection[str]) -> None:
         """Prepare a return to Docker: stop all containers, remove the named networks, and end an unfinished import.
 
-        If the default network is removed, the next start creates a new one. So the engine never again touches the
-        bridge that is in the log now, which Docker takes back.
+        If the default network is among them, the engine's next start creates a new one. The engine therefore never
+        touches the old bridge again, and Docker can take it back.
         """
         await self.stop_containers(shutdown.TEARDOWN)
         for network in [candidate for candidate in self.store.views.networks if candidate.settings.name in names]:
@@ -496,14 +508,18 @@ class Engine:
         await self.store.log.execute(ReportImport(), cause=shutdown.TEARDOWN)
 
     async def restore_swarm(self, backup: Path, addresses: AddressRequest, unlock_key: bytes) -> list[str]:
-        """See `SwarmRestorer.restore_backup`."""
+        """Replace this node's swarm state with a backup, which takes effect at the engine's next start.
+
+        Return notes for the administrator. The work is done by `SwarmRestorer.restore_backup`.
+        """
         cause = Cause(actor="ishmaeld restore-swarm", correlation="restore")
         return await self._reactors.swarm.restore(backup, addresses, unlock_key, cause)
 
     async def reload(self, new_config: DaemonConfig) -> None:
-        """Apply the reloadable settings of a configuration, and record it.
+        """Apply those settings of `new_config` that can change without a restart, and record a `reload` event.
 
-        When the event is visible, all parts have the new values. If it cannot be recorded, nothing changes.
+        When clients see the event, all parts of the engine have the new values. If the event cannot be recorded, the
+        old settings are put back.
         """
         old_config = self.config
         old_middleware = self.app.middleware

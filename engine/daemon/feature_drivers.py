@@ -1,4 +1,4 @@
-"""Selects the drivers of each feature that uses several."""
+"""Picks from the engine's full set of drivers the subset that each feature needs, such as images or builds."""
 
 from __future__ import annotations
 

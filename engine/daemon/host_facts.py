@@ -26,7 +26,9 @@ INIT_NAMES = ("docker-init", "tini-static", "tini")
 
 
 def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> HostProfile:
-    """Read the host's profile, to whose `rules` bootstrap.py adds the capabilities of its drivers.
+    """Read what the engine needs to know about its host, such as its CPUs, cgroup version and seccomp profile.
+
+    The caller, bootstrap.py, then adds to `HostProfile.rules` what the volume and log drivers support.
 
     Raises:
         ConfigError: The seccomp profile cannot be loaded.

@@ -36,10 +36,12 @@ class _Inherited(socket.socket):
 def open_listeners(
     hosts: Sequence[str], *, group: str, environment: Mapping[str, str] | None = None
 ) -> tuple[socket.socket, ...]:
-    """Open all hosts, or none. An address at which systemd listens for the engine is not opened again.
+    """Open a listening socket for each address in `hosts`. If one fails, close the others.
+
+    An address for which systemd has passed a socket to the engine is not opened again.
 
     Args:
-        hosts: See `DaemonConfig.hosts`.
+        hosts: Addresses as for `--host`: `unix://PATH`, `tcp://HOST:PORT`, or `fd://` for systemd's sockets.
         group: The group of unix sockets, by name or number; "" leaves it unchanged.
         environment: The environment with systemd's LISTEN_FDS; the process's own by default.
 
@@ -74,7 +76,10 @@ def socket_files(sockets: Sequence[socket.socket]) -> set[str]:
 
 @contextlib.contextmanager
 def metrics_listeners(config: DaemonConfig) -> Iterator[Sequence[socket.socket]]:
-    """Open the socket of `--metrics-addr`, if there is one. `:9323` is every address. Raises ConfigError."""
+    """Listen at `--metrics-addr` during the block, if that option is set. Raises ConfigError.
+
+    An address without a host, such as `:9323`, means all IPv4 addresses of the host.
+    """
     address = f"0.0.0.0{config.metrics_addr}" if config.metrics_addr.startswith(":") else config.metrics_addr  # noqa: S104
     sockets = open_listeners([f"tcp://{address}"] if address else [], group="")
     try:
@@ -85,7 +90,7 @@ def metrics_listeners(config: DaemonConfig) -> Iterator[Sequence[socket.socket]]
 
 @contextlib.contextmanager
 def unix_listener(path: str) -> Iterator[socket.socket]:
-    """Listen at a path, for root alone, during the block."""
+    """Listen on a unix socket at `path` during the block. Only the engine's user and group can connect."""
     sockets = open_listeners([f"unix://{path}"], group="")
     try:
         yield sockets[0]
@@ -159,7 +164,10 @@ def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> No
 
 
 def check_hosts(config: DaemonConfig) -> None:
-    """Like `check_exposure`, for the configured TCP addresses, without listening at them."""
+    """Raise ConfigError if a configured TCP address would expose the API to other hosts without a choice about TLS.
+
+    This applies the rule of `check_exposure` to the configuration, without opening a socket.
+    """
     for scheme, address in map(split_host, config.hosts):
         if scheme == "tcp":
             name, _, port = address.rpartition(":")

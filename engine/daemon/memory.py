@@ -33,10 +33,11 @@ def configure_heap() -> None:
 
 
 def settle() -> None:
-    """Exclude everything that exists now from garbage collection. Call it after the imports and after recovery.
+    """Exclude all existing objects from future garbage collections. Call it after the imports and after recovery.
 
-    Only young objects are collected first, because a full collection would delay waiting clients. A request creates
-    thousands of small objects with hardly any cycle, so later collections are rare.
+    Before that, only the young generations are collected, because a full collection would delay waiting clients. This
+    also makes later collections rare, because a request creates thousands of small objects but hardly any reference
+    cycles.
     """
     if gc.isenabled():
         gc.collect(1)

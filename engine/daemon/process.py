@@ -25,7 +25,7 @@ SIGNALS_TO_FORCE_EXIT = 3
 
 
 def prepare_process() -> None:
-    """Apply settings of the process on which all parts rely."""
+    """Set the process's umask, and tune thread switching, the allocator and garbage collection."""
     os.umask(0o022)
     # With shorter turns of the interpreter, a thread that decodes a log cannot block the event loop for 5 ms at a time.
     sys.setswitchinterval(0.001)
@@ -48,7 +48,10 @@ async def handle_signals(signals: AsyncIterator[int], reload: Callable[[], Await
 async def reload(
     engine: Engine, initial_config: DaemonConfig, reread: Callable[[], DaemonConfig], tls: TlsTerminator | None
 ) -> None:
-    """Apply all reloadable settings, or none and log the reason. Certificates are read again first."""
+    """Handle SIGHUP: read the TLS certificates and the configuration again, and apply the reloadable settings.
+
+    If that fails, no setting changes, and the reason is logged.
+    """
     try:
         if tls is not None:
             tls.load()
@@ -65,9 +68,9 @@ async def reload(
 
 
 async def exit_on_third_signal(signals: AsyncIterator[int]) -> None:
-    """End the process at the third signal while containers are stopping, as moby does.
+    """Exit at once if the engine gets a third SIGTERM or SIGINT while it is stopping containers, as moby does.
 
-    The next engine recovers as after a crash.
+    The signal that began the shutdown counts as the first. The next start then recovers as after a crash.
     """
     count = 1
     async for number in signals:

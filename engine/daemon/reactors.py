@@ -1,4 +1,4 @@
-"""Creates the reactors, the workflows above them and the operations that those use, and starts them in order.
+"""Creates the engine's background tasks (reactors and workflows) and the operations they use, and starts them in order.
 
 A new reactor is a line in `Reactors` and an entry in `in_order`. Each part is created after those that it uses.
 Creating them has no effect on the machine, so a read-only engine has the same ones.
@@ -82,12 +82,12 @@ if TYPE_CHECKING:
 
 
 class Reactor(Protocol):
-    """A part of the engine that follows the log."""
+    """A background task that reads new events from the event log, and does the work that they call for."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = ...) -> None:
-        """Execute the effects that the log requires now, then follow it from `after`, until cancelled.
+        """Do the work that is pending in the event log, then react to events after position `after`, until cancelled.
 
-        `started` is called when others may rely on this part.
+        It calls `task_status.started()` once other parts of the engine may rely on this reactor.
         """
         ...
 
@@ -309,7 +309,7 @@ class Reactors:
         return self.builds.processes.ended(exited)
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Recover, and then start the reactors one after the other.
+        """Reconcile the host with the event log, as after a crash, and then start the reactors one after the other.
 
         Raises:
             ConfigError: The configuration does not work on this host.
@@ -329,10 +329,10 @@ class Reactors:
         nursery.start_soon(self.drift.watch, name="drift")
 
     def cancel_workflows(self) -> None:
-        """Cancel the undo and upgrade workflows, and the deletion of kept files. The next engine takes up their work.
+        """Cancel the undo and upgrade workflows, and the deletion of files that were kept for `docker undo`.
 
-        Call it before a shutdown stops containers. Otherwise a workflow would mistake a stopped dependency for a failed
-        one.
+        Their work is taken up at the engine's next start. Call this before a shutdown stops containers. Otherwise a
+        workflow would mistake a stopped dependency for a failed one.
         """
         self._kept_files.cancel_scope.cancel()
         self._undo_workflow.cancel_scope.cancel()

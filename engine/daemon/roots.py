@@ -1,7 +1,8 @@
-"""The data root and the exec root: ownership, permissions, and locks that allow one engine at a time.
+"""Prepares and locks the data root (persistent data) and the exec root (runtime state), for one engine at a time.
 
-Owns: refusing a folder of another program, owner and modes, the two locks, the engine's id. All of this happens before
-the engine reads the log or queries the kernel. Does not know: the contents of the roots beyond file names.
+This module refuses a folder that belongs to another program, sets owners and modes, takes the two locks, and provides
+the engine's id. All of this happens before the engine reads the event log or queries the kernel. Of the other files in
+the roots, it knows only the names.
 
 Source: moby daemon/daemon_unix.go (setupDaemonRoot), daemon/daemon.go (exec root), CVE-2021-41091.
 """
@@ -75,9 +76,10 @@ _ENGINE_ID = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 @contextlib.contextmanager
 def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: Sequence[str] = ()) -> Iterator[None]:
-    """Lock both roots until the block ends.
+    """Lock the data root and the exec root during the block, so that no other engine can use them.
 
-    They are created if necessary, checked to be an engine's, and closed to other users.
+    The two folders are created if necessary, and are made inaccessible to other users. A folder that holds another
+    program's files is refused.
 
     Args:
         data_root: The folder of persistent data.
@@ -125,7 +127,8 @@ def _leave_empty_wals(data_root: str) -> None:
 def check_data_root(path: str, configured: Sequence[str] = ()) -> None:
     """Raise ConfigError for a folder that is neither empty nor an engine's data root.
 
-    The `configured` paths may be in it.
+    `configured` has other paths of the engine's configuration, such as the pidfile. These may exist in a folder that
+    otherwise counts as empty.
     """
     names = _list_folder(path)
     if "events.db" in names:
@@ -194,9 +197,10 @@ def _check_not_rootless(data_root: str) -> None:
 
 
 def check_same_ids(data_root: str, id_map: IdMap) -> None:
-    """Raise ConfigError if a rootless engine maps the users of containers to other ids of the host than it did before.
+    """Raise ConfigError if a rootless engine's user and group id mapping has changed since its last start.
 
-    It could neither use nor delete their files. The data root therefore records where each range begins.
+    With other ids, the engine could neither use nor delete the files of its containers. To detect that, a file in the
+    data root records the first host id of each mapped range.
     """
     record = Path(data_root, "id-map")
     present = {

@@ -1,4 +1,4 @@
-"""Logs each step of a task that holds the event loop for long. Nothing else is served during such a step."""
+"""Logs a warning when a task blocks the event loop for too long, because the engine can do nothing else meanwhile."""
 
 from __future__ import annotations
 

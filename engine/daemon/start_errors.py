@@ -16,7 +16,9 @@ _EXPECTED_ERRORS = (ConfigError, DriverError, Rejected, OSError)
 
 @contextmanager
 def explained(applies: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """Turn refusals by the host, the configuration or a rule into one ConfigError.
+    """Turn an expected error in the block into a ConfigError with a one-line message, instead of a traceback.
+
+    Expected errors are ConfigError, DriverError, Rejected and OSError, also inside exception groups.
 
     Args:
         applies: Returns whether the engine is still starting; later errors are bugs.
@@ -31,7 +33,10 @@ def explained(applies: Callable[[], bool] = lambda: True) -> Iterator[None]:
 
 
 def reason_of(error: BaseException) -> ConfigError | None:
-    """Return the first reason in an exception or a group. Returns None if it contains any other exception."""
+    """Return an expected start-up error, such as an OSError, as a ConfigError. For a group, its first error is used.
+
+    Return None if the error, or any error in the group, is of an unexpected type, which indicates a bug.
+    """
     if isinstance(error, BaseExceptionGroup):
         reasons, others = error.split(_EXPECTED_ERRORS)
         if reasons is None or others is not None:

@@ -19,10 +19,11 @@ EXTENSION_S = 60
 
 
 def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
-    """Send a state to the service manager.
+    """Send a status message, such as `READY=1`, to systemd.
 
     Returns:
-        False if there is none, or if it cannot be reached, which is only logged.
+        False if no service manager listens (`NOTIFY_SOCKET` is unset), or if sending has failed. A failure is logged,
+        not raised.
     """
     address = (os.environ if environment is None else environment).get("NOTIFY_SOCKET", "")
     if not address:
@@ -52,16 +53,20 @@ def service_flags() -> list[str]:
 
 
 async def extend_stop_timeout(environment: Mapping[str, str] = os.environ) -> None:
-    """Keep systemd from killing the engine while its event loop runs, until cancelled."""
+    """Keep asking systemd to extend its stop timeout, so that it does not kill a slow shutdown.
+
+    This runs until it is cancelled.
+    """
     while True:
         notify(f"EXTEND_TIMEOUT_USEC={EXTENSION_S * 10**6}", environment)
         await trio.sleep(EXTENSION_S / 6)
 
 
 async def is_host_stopping(*, is_rootless: bool, environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether systemd runs the engine, and is ending all units. False if it does not answer.
+    """Return whether systemd is shutting the host down. False if systemd does not run the engine, or does not answer.
 
-    A rootless engine asks its user's manager, which ends with the host, or with the user's last session.
+    A rootless engine asks its user's systemd instance. That stops when the host does, or when the user's last session
+    ends.
     """
     if not environment.get("NOTIFY_SOCKET"):
         return False
@@ -81,9 +86,9 @@ async def is_host_stopping(*, is_rootless: bool, environment: Mapping[str, str] 
 
 
 async def feed_watchdog(environment: Mapping[str, str] = os.environ) -> None:
-    """Show the service manager that the event loop runs, until cancelled (sd_watchdog_enabled(3)).
+    """Send systemd's watchdog regular keep-alive messages until cancelled (sd_watchdog_enabled(3)).
 
-    Returns at once if the unit has no watchdog.
+    The messages stop if the event loop hangs. Returns at once if the unit has no watchdog.
     """
     interval_us = environment.get("WATCHDOG_USEC", "")
     pid = str(os.getpid())

@@ -1,1 +1,4 @@
-"""Use cases without HTTP. Routes, reactors and the builder call them."""
+"""The engine's use cases, such as creating a container, independent of HTTP.
+
+The API's routes, the reactors and the builder call them.
+"""

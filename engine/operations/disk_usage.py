@@ -76,7 +76,10 @@ class Sizes:
         return (await self._volumes.usages((name,))).get(name, 0)
 
     async def allocated(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
-        """Return the bytes that volumes take on the disk, without holes. Omits those that cannot be measured."""
+        """Return the bytes that volumes occupy on the disk, not counting the holes of sparse files.
+
+        Volumes that cannot be measured are omitted.
+        """
         return await self._volumes.usages(names, allocated=True)
 
     async def outputs(self, states: Iterable[ContainerState]) -> Mapping[ContainerID, int]:
@@ -85,7 +88,7 @@ class Sizes:
         return {container_id: output.size for container_id, output in outputs.items()}
 
     async def lower_layers(self, state: ContainerState) -> int:
-        """Return the bytes in the layers below a container, even if its image was removed."""
+        """Return the size in bytes of a container's read-only image layers, even if the image was removed."""
         image = self._views.images.get(state.image_id)
         if image is not None and image.chain == state.layers:
             return image.size
@@ -97,7 +100,7 @@ class Sizes:
         return {layer.chain_id: layer.size for layer in layers if layer is not None}
 
     def invalidate(self, container_id: ContainerID) -> None:
-        """Forget the size of a stopped container to which something has written."""
+        """Drop the cached size of a container because its files have changed, for example by `docker cp`."""
         self._invalidations += 1
         self._cache.pop(container_id, None)
 
@@ -129,7 +132,10 @@ class Sizes:
 
 
 class SingleFlight(Generic[T]):
-    """Work that runs once at a time: callers during a run get its result."""
+    """Lets concurrent callers share one run of a slow function.
+
+    A caller that arrives while the function is running gets the result of that run, and does not start another.
+    """
 
     def __init__(self, work: Callable[[], Awaitable[T]], nursery: trio.Nursery) -> None:
         self._work = work

@@ -1,7 +1,8 @@
-"""Lets the dry runs of one command see each other.
+"""Makes the dry run of `docker system prune` list what the real command would remove.
 
-`docker system prune` is one request for each kind of object. Its real run removes containers first, which frees
-networks, volumes and images. So its dry run must treat the containers that it has listed as gone.
+The command sends one request for each kind of object. A real prune removes containers first, which leaves more
+networks, volumes and images unused. So the later requests of a dry run must treat the containers that the first request
+has listed as gone.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class _DryRun(NamedTuple):
 
 
 class DryRuns:
-    """The latest dry runs of `container prune`, in memory."""
+    """Remembers in memory which containers the latest dry runs of `docker container prune` have listed."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -37,7 +38,7 @@ class DryRuns:
         self._latest.appendleft(_DryRun(cause, self._store.clock.now_ns(), frozenset(container_ids)))
 
     def claims_for(self, cause: Cause, *, dry_run: bool) -> Claims:
-        """Return the claims that a prune must respect.
+        """Return the `Claims` that tell a prune which objects it must keep, such as a volume that a container uses.
 
         For a dry run, the containers that an earlier dry run of the same client command has listed count as removed.
         """

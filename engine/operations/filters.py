@@ -22,7 +22,9 @@ _LITERAL = regexp.compile(r"[\w/-]*")
 
 
 class NameMatcher:
-    """The values of one request's filter `name`, or `id` of networks: literal text and regular expressions.
+    """Matches names against the values of a request's `name` filter. Each is literal text or a regular expression.
+
+    It is also used for the `id` filter of networks.
 
     Raises:
         Rejected: The expressions are too large, or their searches together take too long.
@@ -46,7 +48,10 @@ class NameMatcher:
 
 
 class Filters(msgspec.Struct, frozen=True):
-    """The values of each key, in the client's order. A missing key matches everything."""
+    """The filters of a request, such as `label=a=b`: a list of values for each key, in the client's order.
+
+    A key that the client has not given does not restrict the result.
+    """
 
     values: Mapping[str, tuple[str, ...]] = {}
     names: NameMatcher | None = None
@@ -69,25 +74,38 @@ class Filters(msgspec.Struct, frozen=True):
         return not values or candidate in values
 
     def match_name(self, name: str) -> bool:
-        """Whether a value of `name` equals the name, or matches a part of it. Raises as NameMatcher."""
+        """Return whether a name passes the `name` filter: a value equals the name or matches a part of it.
+
+        Without that filter, every name passes. Raises Rejected if the regular expressions take too long.
+        """
         return self.exact("name", name) or (self.names is not None and self.names.matches(name))
 
     def prefix(self, key: str, candidate: str) -> bool:
-        """Whether the candidate starts with one of the values (for ids, and `event=health_status`)."""
+        """Return whether `candidate` starts with one of the values of the filter `key`, or that filter has no values.
+
+        For example, ids are matched this way.
+        """
         values = self.get(key)
         return not values or any(candidate.startswith(value) for value in values)
 
     def labels(self, key: str, labels: Mapping[str, str] | None) -> bool:
-        """Whether the labels have all values, each `name` or `name=value`."""
+        """Return whether `labels` satisfy every value of the filter `key`. A value is `name` or `name=value`."""
         return all(_has_label(label_filter, labels or {}) for label_filter in self.get(key))
 
     def swarm_labels(self, key: str, labels: Mapping[str, str]) -> bool:
-        """Like `labels`, by swarmkit's rule: `name=` matches any value."""
+        """Return whether a swarm object's `labels` satisfy every value of the filter `key`, such as `name=value`.
+
+        Unlike in `labels`, `name=` matches a label with any value, as in swarmkit.
+        """
         pairs = [value.partition("=") for value in self.get(key)]
         return all(name in labels and (not value or labels[name] == value) for name, _, value in pairs)
 
     def boolean(self, key: str, *, default: bool) -> bool:
-        """Return a boolean value. Raises Rejected(INVALID) `invalid filter 'dangling=[x]'`, also for no value."""
+        """Return the value of a boolean filter such as `dangling`, or `default` if the filter is absent.
+
+        Raises Rejected(INVALID), such as `invalid filter 'dangling=[x]'`, if the value is invalid or the key has no
+        value.
+        """
         if key not in self.values:
             return default
         values = self.get(key)
@@ -98,7 +116,7 @@ class Filters(msgspec.Struct, frozen=True):
         return truth
 
     def invalid(self, key: str) -> Rejected:
-        """Return the error for a key's values, for routes with their own rules."""
+        """Return the error which says that the values of the filter `key` are invalid, for callers that parse them."""
         return Rejected(Reason.INVALID, f"invalid filter '{key}=[{' '.join(self.get(key))}]'")
 
 
@@ -106,7 +124,11 @@ NO_FILTERS = Filters()
 
 
 def parse(text: str) -> Filters:
-    """Parse either form; "" means no filter. Raises Rejected(INVALID) `invalid filter`, also for too many values."""
+    """Parse the JSON of a request's `filters` parameter; "" means no filters.
+
+    Both `{"label":["a=b"]}` and `{"label":{"a=b":true}}` are accepted. Raises Rejected(INVALID) `invalid filter` if the
+    text is malformed or has too many values.
+    """
     if not text:
         return NO_FILTERS
     text = without_lone_surrogates(text)

@@ -50,7 +50,10 @@ def is_dry_run(filters: Filters) -> bool:
 
 
 def deleter_of(filters: Filters) -> Deleter:
-    """Return the kind of a prune of containers or volumes."""
+    """Return the `Deleter` for a prune of containers or volumes, which decides what the prune may delete.
+
+    With the filter `protected`, the prune may also delete objects that a label protects.
+    """
     return Deleter.PRUNE_OF_PROTECTED if PROTECTED in filters else Deleter.PRUNE
 
 
@@ -59,7 +62,10 @@ def is_selected_by_name(filters: Filters, name: str) -> bool:
 
 
 def matches_label_filters(filters: Filters, labels: Mapping[str, str] | None) -> bool:
-    """Return whether the labels match all of `label`, and not all of `label!`."""
+    """Return whether an object's labels pass the filters `label` and `label!`.
+
+    They must match every value of `label`. They fail if they also match every value of `label!`.
+    """
     if not filters.labels("label", labels):
         return False
     return "label!" not in filters or not filters.labels("label!", labels)

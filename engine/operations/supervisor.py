@@ -1,6 +1,7 @@
-"""What `ishmaeld finish-upgrade` asks for: the replacement of a supervisor from before an upgrade.
+"""Handles `ishmaeld finish-upgrade`, which replaces a supervisor that is older than the engine.
 
-The request is only recorded here. The engine then shuts down and boots again (daemon/bootstrap.py).
+The supervisor is the process that keeps containers running while the engine restarts, so it outlives an upgrade of the
+engine. The request is only recorded here. The engine then shuts down and boots again (daemon/bootstrap.py).
 """
 
 from __future__ import annotations
@@ -62,14 +63,15 @@ class SupervisorOperations:
         return fates(list(self._store.views.containers))
 
     async def replace(self, accepted: Collection[str] | None, cause: Cause) -> list[Fate]:
-        """Request the replacement, and return its plan.
+        """Request that the supervisor be replaced, and return what will happen to each running container.
 
         Args:
-            accepted: The ids of the containers whose loss the user has agreed to; None for any.
+            accepted: The ids of the containers that the user has agreed will not be started again. None accepts that
+                for any container.
             cause: The request.
 
         Raises:
-            Rejected: As for `plan`, or another container would be lost.
+            Rejected: `plan` refuses, or a container that is not in `accepted` would not be started again.
         """
         plan = self.plan()
         lost = (fate for fate in plan if not fate.is_resumed)

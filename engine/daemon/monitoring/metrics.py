@@ -1,7 +1,7 @@
-"""Prometheus metrics: those of dockerd under the same names, and those of the log.
+"""Prometheus metrics: dockerd's metrics under the same names, and further ones about the event log.
 
-States are counted when they are scraped; events, commits and requests as they happen. Source: moby
-daemon/internal/metrics/metrics.go.
+Objects, such as containers by state, are counted at each scrape. Events, commits and requests are counted as they
+happen. Source: moby daemon/internal/metrics/metrics.go.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def attributes(values: Mapping[str, str | int]) -> dict[str, Value]:
 
 
 def pairs(text: str) -> dict[str, str]:
-    """Parse a list of OpenTelemetry's environment variables: `a=b,c=d`."""
+    """Parse the value of an OpenTelemetry environment variable that has the form `a=b,c=d`."""
     parts = (pair.partition("=") for pair in text.split(","))
     return {key.strip(): unquote(value.strip()) for key, _, value in parts if value}
 

@@ -1,4 +1,4 @@
-"""Sends a document to a receiver that the administrator has configured."""
+"""Sends HTTP POST requests to monitoring endpoints that the administrator has configured, such as webhooks."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ ANSWER_BYTES_MAX = 1000
 
 
 class Answer(NamedTuple):
-    """A receiver's status, and the beginning of its body."""
+    """The response to a POST request: its HTTP status, and the beginning of its body."""
 
     status: int
     body: bytes
 
 
 async def post(client: httpx.AsyncClient, url: str, body: bytes, headers: Mapping[str, str]) -> None:
-    """Like `exchange`, but also raises DriverError unless the status is 2xx."""
+    """Send a POST request, by default as JSON. Raises DriverError if there is no response, or its status is not 2xx."""
     check_status((await exchange(client, url, body, headers)).status)
 
 

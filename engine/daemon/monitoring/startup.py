@@ -51,7 +51,10 @@ def start_tracing(
     load_tracer: Callable[[], type[Tracer]],
     span_readers: list[Callable[[bytes], None]],
 ) -> tuple[Middleware, ...]:
-    """Return the middleware that makes spans, if OpenTelemetry's variables name a collector."""
+    """Start to export traces, and return the middleware that records a span for each request.
+
+    Return an empty tuple if the `OTEL_*` environment variables name no collector, or turn tracing off.
+    """
     base = environment.get("OTEL_EXPORTER_OTLP_ENDPOINT", "").rstrip("/")
     url = environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or (base and f"{base}/v1/traces")
     if not url or environment.get("OTEL_SDK_DISABLED") == "true" or environment.get("OTEL_TRACES_EXPORTER") == "none":

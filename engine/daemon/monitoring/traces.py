@@ -1,8 +1,8 @@
-"""OpenTelemetry spans for requests, builds and their steps. Spans of build clients are passed on.
+"""Records OpenTelemetry spans for requests, builds and build steps, and forwards the spans that build clients send.
 
-A span continues the trace of the client's `traceparent`. Its attribute `ishmael.correlation` finds its events: `replay
-log --correlation ID`. OpenTelemetry's SDK is not used, because it sends from threads of its own with blocking calls.
-Source: W3C Trace Context.
+If a request has a `traceparent` header, its span joins the client's trace. To find the events that belong to a span,
+pass its attribute `ishmael.correlation` to `replay log --correlation ID`. OpenTelemetry's SDK is not used, because it
+sends from threads of its own with blocking calls. Source: W3C Trace Context.
 """
 
 from __future__ import annotations
@@ -126,7 +126,11 @@ class Tracer:
                     self._end(span, event.at, attributes, failed=failed)
 
     def pass_on(self, request: bytes) -> None:
-        """Take an encoded export request of a client. It is not read, and is sent apart from other spans."""
+        """Queue an encoded OTLP export request from a build client, to be forwarded to the collector.
+
+        The request is not decoded, and is sent separately from the engine's own spans. One that is too large is
+        dropped.
+        """
         if len(request) <= BATCH_BYTES_MAX:
             self._batches.append(request)
 

@@ -1,6 +1,7 @@
 """Takes the snapshot of a whole Compose project, for `docker backup` and `docker snapshot --project`.
 
-Its data is that of `docker upgrade` (planning/upgrade/data.py).
+The snapshot includes the same volumes and folders as the one that `docker upgrade` takes: those that the project can
+write, unless a label excludes them (planning/upgrade/data.py).
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ from engine.planning.upgrade.wanted import WantedService
 
 
 class Inventory(NamedTuple):
-    """A project's containers and data at one moment.
+    """A Compose project's containers, and the volumes and folders that they mount, at one moment.
 
     Attributes:
-        non_data: The writable binds that are system paths, sockets or single files.
+        non_data: The writable bind mounts that cannot be in a snapshot: system paths, sockets and single files.
     """
 
     project: str
@@ -40,7 +41,10 @@ class Inventory(NamedTuple):
 
 
 class ProjectSnapshots:
-    """Finds the data of projects, and takes its snapshots. Methods raise Rejected and DriverError."""
+    """Finds the volumes and folders of Compose projects, and takes snapshots of them.
+
+    Methods raise Rejected and DriverError.
+    """
 
     def __init__(
         self,
@@ -59,7 +63,12 @@ class ProjectSnapshots:
     async def inventory(
         self, project: str, services: Mapping[str, WantedService], compose_files: Sequence[str] = ()
     ) -> Inventory:
-        """Examine a project. Without `services`, the labels of its containers count, and no obstacle is a refusal."""
+        """Find a Compose project's containers, and the volumes and folders that its snapshot would include.
+
+        `services` are the services of the Compose file. If there are none, the labels on the existing containers decide
+        what is excluded. A volume or folder that cannot have a snapshot is then listed in `coverage.unsaved` instead of
+        `coverage.refusals`.
+        """
         containers = self._store.views.containers.of_scope(f"project/{project}")
         if not containers:
             remedy = "after `docker compose down`, run `docker compose create` first"
@@ -71,7 +80,11 @@ class ProjectSnapshots:
         return Inventory(project, containers, mounts, non_data, coverage)
 
     async def check_folders(self, containers: Sequence[ContainerState], data: Collection[Data]) -> None:
-        """Raise Rejected if a folder among the data is gone, or is not the one that a running container has."""
+        """Raise Rejected if a host folder in `data` is gone or was replaced since a container started on it.
+
+        A folder counts as replaced if a running container still has another directory mounted than the one that is at
+        the path now, for example after a disk was unmounted.
+        """
         for state, point in ((user, point) for user in containers for point in user.mounts):
             folder = source_of(point, self._store.views)
             if not (isinstance(folder, Folder) and folder in data and state.has_been_started):
@@ -89,7 +102,10 @@ class ProjectSnapshots:
     async def take(
         self, inventory: Inventory, name: str, terms: SnapshotTerms, progress: Progress, cause: Cause
     ) -> list[str]:
-        """Take one snapshot of the covered data, and return the references."""
+        """Snapshot the volumes and folders in `inventory.coverage.sources`, all at the same moment.
+
+        Return the reference of each snapshot, such as `shop_db@NAME`. Raises Rejected if there is nothing to save.
+        """
         sources = inventory.coverage.sources
         if not sources:
             reasons = "".join(f"; {warning}" for warning in self.warnings(inventory))
@@ -115,7 +131,11 @@ class ProjectSnapshots:
         return [name for name in own if name not in inventory.mounts.volumes]
 
     def warnings(self, inventory: Inventory) -> Iterator[str]:
-        """Yield a sentence for all that would be lost if the project were moved with an archive of its snapshot."""
+        """Yield a warning for each volume or path that would be lost if the project were moved to another host.
+
+        Such a move uses an archive of the project's snapshot. The archive lacks, for example, volumes that are only
+        mounted read-only.
+        """
         mounts = inventory.mounts
         for data, reason in inventory.coverage.unsaved.items():
             yield f"{mounts.describe(data)} is left out: {reason}"

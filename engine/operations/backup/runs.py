@@ -1,6 +1,7 @@
-"""The engine's part in `docker backup`: it takes the snapshot, keeps it while the client uploads, and records the end.
+"""The engine's part in `docker backup`: it takes a snapshot, keeps it while the client uploads, and records the result.
 
-A run lasts as long as its request. So a client that is killed leaves no snapshot, and its backup has failed.
+A run is one backup of one Compose project, and lasts as long as the client's request stays open. If the client is
+killed, the engine removes the snapshot and records the backup as failed.
 """
 
 from __future__ import annotations
@@ -50,8 +51,9 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     Attributes:
         files: The absolute paths of the Compose files.
-        excluded: Paths on the host or in containers. Left-out data at one of them is not saved, and may be missing.
-        every: The interval at which backups are due, in ns; 0 to leave it as it is.
+        excluded: Paths on the host or in containers. The client normally also copies the volumes and folders that a
+            label leaves out of the snapshot. Those at one of these paths are not saved at all, and need not exist.
+        every: The interval at which backups are due, in ns; 0 keeps the interval that was set before.
     """
 
     services: dict[str, WantedService] = {}
@@ -61,7 +63,10 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The end of a backup: its id or its failure. `run` is "" if it has failed before the engine began a run."""
+    """The client's report of how a backup has ended: the id of the new backup, or an error message.
+
+    `run` is the id that the engine gave the client at the start. It is "" if the backup failed before that.
+    """
 
     run: str = ""
     backup_id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{0,64}$")] = ""
@@ -70,15 +75,17 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Sources(msgspec.Struct, kw_only=True, rename="pascal"):
-    """The volumes and paths that a project mounts, by what a backup does with them.
+    """The volumes and host paths that a Compose project mounts, grouped by how a backup treats them.
 
     Attributes:
-        containers: The ids of its containers.
+        containers: The ids of the project's containers.
         data: The volumes and folders in the snapshot.
-        left_out: The volumes and folders that a label leaves out of it. The client copies them while they are in use.
-        excluded: The left-out data that it does not copy, each with its paths in containers.
-        files: Single files, and whether the project can write each.
-        read_only: Volumes and folders that it cannot write.
+        left_out: The volumes and folders that a label excludes from the snapshot. The client copies them while they are
+            in use.
+        excluded: The volumes and folders that are neither in the snapshot nor copied, each with the paths at which
+            containers mount it.
+        files: Bind mounts of single files, and whether the project can write each.
+        read_only: The volumes and folders that the project mounts only read-only.
         system: System paths.
         unused: The project's volumes that no service mounts.
     """
@@ -126,7 +133,10 @@ class BackupRuns:
         self._runs: dict[str, _Run] = {}
 
     async def run(self, project: str, request: BackupRequest, emit: Emit, cause: Cause) -> None:
-        """Take the snapshot, and keep it until `report`. The messages are in docs/reference/api-extensions.md."""
+        """Take a project's snapshot for a backup, and keep it until the client calls `report` or disconnects.
+
+        `emit` sends progress messages to the client. They are described in docs/reference/api-extensions.md.
+        """
         if project in self._runs:
             raise Rejected(Reason.CONFLICT, f"another backup of {project} is in progress")
         run = self._runs[project] = _Run(self._store.entropy.hex_id())
@@ -146,12 +156,19 @@ class BackupRuns:
                 await self._end(project, run, cause)
 
     def resume(self, project: str, run_id: str) -> None:
-        """End the pause of a run, because the client has copied the single files."""
+        """Let the containers that a backup has paused continue.
+
+        Single files that are bind-mounted cannot be in a snapshot. So the client copies the writable ones itself while
+        the containers are paused, and then calls this.
+        """
         if (run := self._runs.get(project)) is not None and run.run_id == run_id:
             run.copied.set()
 
     async def report(self, project: str, report: BackupReport, cause: Cause) -> None:
-        """Remove the snapshot of a run, and record its end. The failure of a run that has ended is known already."""
+        """Record whether a backup has succeeded. If its run is still open, end the run and remove its snapshot.
+
+        A failure report for a run that has already ended is ignored if the project's last backup is recorded as failed.
+        """
         if not (report.failure or report.backup_id):
             raise Rejected(Reason.INVALID, "a report needs `BackupId` or `Failure`")
         await self._watch(project, report.every, cause)
@@ -167,7 +184,8 @@ class BackupRuns:
     async def kinds(self, paths: Sequence[str]) -> dict[str, str]:
         """Return what each path of the host is: `folder`, `file`, `system` or `missing`.
 
-        An interrupted restore may have committed its import. That must end before anything else is written there.
+        This first waits for any snapshot restore that is overwriting one of the paths. The engine completes such a
+        restore even if its client was interrupted, and the caller must not write there in the meantime.
         """
         await wait_for_snapshots(self._store, list(map(Folder, paths)))
         return {path: (await self._files.kind_of(path)).name.lower() for path in paths}

@@ -42,7 +42,7 @@ class CheckpointOperations:
         return [checkpoint.name for checkpoint in checkpoints if checkpoint.directory == directory.rstrip("/")]
 
     async def create(self, container: str, name: str, directory: str, cause: Cause, *, exits: bool) -> None:
-        """Write a checkpoint, and with `exits` wait for the end of the container."""
+        """Checkpoint a container. With `exits`, the container then stops, and this waits for its exit."""
         store = self._store
         checkpoint = checked(name, directory)
         state = store.views.containers.find(container)
@@ -70,9 +70,9 @@ class CheckpointOperations:
         await self._retention.note_removal(ObjectKind.CHECKPOINT, name, cause)
 
     async def to_restore(self, container: str, name: str, directory: str) -> str:
-        """Check the checkpoint that a start names, and return its name; "" if the start names none.
+        """Check that a container can be started from the checkpoint `name`, and return the name; "" if none is given.
 
-        Its folder may be a copy from another container.
+        The checkpoint need not be in the event log, because a user may have copied its folder from another container.
         """
         if name and not self._settings.config.experimental:
             raise Rejected(Reason.INVALID, "checkpoint is only supported in experimental mode")

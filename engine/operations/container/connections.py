@@ -37,7 +37,9 @@ class ContainerConnections:
         self._swarm = swarm
 
     async def connect(self, network_name: str, container_name: str, config: EndpointConfig, cause: Cause) -> None:
-        """Return when the endpoint exists, or for a stopped container when the request is recorded.
+        """Connect a container to a network.
+
+        For a running container, this waits until it has its endpoint. For a stopped one, it only records the request.
 
         As in moby, a stopped container can be connected to a network that does not exist yet.
         """
@@ -100,7 +102,10 @@ class ContainerConnections:
             raise DriverError("connect", error)
 
     async def disconnect(self, network_name: str, container_name: str, cause: Cause, *, force: bool) -> None:
-        """Disconnect a container, and from the gateway network too if no other network needs that.
+        """Disconnect a container from a network.
+
+        If the container is then on no swarm or plugin network, it also leaves the gateway network (`docker_gwbridge`),
+        unless that is its network mode.
 
         A stopped container can be disconnected from a removed network, because otherwise it could not start again. With
         `force`, the endpoint of a container that no longer exists is removed too.

@@ -1,6 +1,7 @@
-"""Creates a container: from the request to one transaction, with image, plan, secrets and name.
+"""Creates a container from a client's request.
 
-Owns the order of these steps. planning/container/create.py makes the plan without I/O.
+It finds the image, plans the container, encrypts its secrets, and records it together with its name in one transaction.
+This module owns the order of these steps. planning/container/create.py makes the plan without I/O.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class ContainerAdjuster(Protocol):
 
 
 class ContainerCreator:
-    """The steps that the containers of clients and of tasks have in common."""
+    """Creates containers, both for `docker create` and for the tasks of swarm services."""
 
     def __init__(
         self,
@@ -220,7 +221,11 @@ class ContainerCreator:
 
 
 class CreateOperations:
-    """`docker create`. Unlike the containers of tasks, those of clients need addresses on the swarm's networks."""
+    """Implements `docker create`.
+
+    It adds one step to `ContainerCreator`: if the container names a swarm network, it asks the swarm for an address
+    there. The container of a swarm task does not need that step, because its task already has addresses.
+    """
 
     def __init__(
         self,

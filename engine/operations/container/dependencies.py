@@ -30,7 +30,9 @@ class DependencyWait:
         self._deadlines: dict[tuple[ContainerID, Need], float] = {}
 
     async def wait(self, state: ContainerState) -> str:
-        """Wait while a container's conditions may still be met, unless somebody else starts or removes it.
+        """Wait until a container's `depends_on` conditions are met, have failed, or have timed out.
+
+        The wait also ends, without an error, if somebody else starts or removes the container.
 
         Returns:
             Why a condition is not met, such as "it needs db, which is unhealthy"; "" if all are.

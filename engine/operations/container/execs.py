@@ -50,7 +50,11 @@ class ExecClient(Protocol):
         ...
 
     def abandon(self) -> None:
-        """Give up the connection without ending it, because the copier continues alone or has died (`StreamEnd`)."""
+        """Let go of the client's connection without signalling the end of the output.
+
+        This is for a stream that has not ended in an orderly way (`StreamEnd`). Either the process that copies the
+        output still serves the client without the engine, or that process has died.
+        """
         ...
 
 
@@ -72,11 +76,11 @@ class ExecOperations:
     async def create(
         self, container: str, spec: ExecSpec, cmd: Sequence[str], env: Sequence[str], cause: Cause
     ) -> ExecID:
-        """Create an exec. An empty user or working directory in the spec means the container's.
+        """Create an exec. If the spec has no user or no working directory, that of the container is used.
 
         Raises:
-            Rejected: INVALID without a command, CONFLICT if the container is not running, SYSTEM if one that it links
-                to is not.
+            Rejected: INVALID without a command, CONFLICT if the container is not running, SYSTEM if the target of one
+                of its `--link` options is not running.
             DriverError: The user is unknown in the container.
         """
         if not cmd:
@@ -236,7 +240,10 @@ class ExecOperations:
         await self._consoles.resize(state.container_id, height, width, exec_id=state.exec_id)
 
     async def inspect(self, exec_id: str) -> ExecState:
-        """Return an exec. If its client has seen the end of the output, the state has the exit code."""
+        """Return the state of an exec.
+
+        If the attached client has seen the end of the output, this first waits until the exit code is recorded.
+        """
         views = self._store.views
         state = views.execs.find(exec_id)
         if state.exec_id in self._ending:

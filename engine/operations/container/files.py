@@ -37,7 +37,11 @@ class ContainerFiles:
             return await self._files.stat(root, path)
 
     async def archive(self, container: str, path: str) -> tuple[ContainerID, PathStat, AsyncIterator[bytes]]:
-        """Return the container's id, what the path is, and a tar of it, which the caller must begin to read."""
+        """Return the container's id, the metadata of a path in it, and a tar archive of that path, for `docker cp`.
+
+        The caller must start to iterate over the archive, because the mounts that it needs are released when the
+        iteration ends.
+        """
         async with AsyncExitStack() as stack:
             root = await stack.enter_async_context(self._mounted(container, path, generated_files=True))
             stat = await self._files.stat(root, path)
@@ -79,7 +83,10 @@ class ContainerFiles:
         return await self._rootfs.changes(state.container_id)
 
     async def prepare_commit(self, state: ContainerState) -> None:
-        """Complete the layer of a container that was never started, so that its image has the working directory.
+        """Prepare a container's read-write layer for `docker commit`.
+
+        A container that was never started may lack its working directory. That is created now, so that the new image
+        has it.
 
         Raises:
             MissingDiskError: The layer's disk is missing, so the container would seem to have changed nothing.
@@ -96,7 +103,7 @@ class ContainerFiles:
         return state.container_id, self._files.export(await self._trees.root(state, with_mounts=False))
 
     async def record_read(self, container_id: ContainerID, action: str, cause: Cause) -> None:
-        """Record for `/events` that the tar of `archive` or `export` has begun."""
+        """Record for `/events` that a client has begun to download a tar archive from `archive` or `export`."""
         await note(self._store, container_id, cause, action)
 
     @asynccontextmanager

@@ -174,7 +174,10 @@ class ContainerOperations:
         await self._wait_for_exit(state, f"cannot stop container: {state.name}: ")
 
     async def stop_in_order(self, states: Sequence[ContainerState], cause: Cause) -> None:
-        """Stop containers, each after those that depend on it, and wait for that."""
+        """Stop containers in reverse dependency order, such as an app before its database, and wait for their exits.
+
+        A container that is not running, or cannot be killed, causes no error.
+        """
         dependents = stopped_before(DependencyGraph(self._store.views.containers), states)
         ended = {state.container_id: trio.Event() for state in states}
 
@@ -253,7 +256,8 @@ class ContainerOperations:
         """Wait as `docker wait` does, and return the state with the exit code.
 
         Args:
-            state: Exits count from this state on, so that none is missed.
+            state: The container when the client began to wait. "next-exit" means the first exit after this state, even
+                if it has happened before this call.
             condition: "next-exit", "removed", or anything else for "not-running".
         """
         # Not `outcome`: this client has asked for no change, and still wants the exit code if it comes late.
@@ -320,9 +324,10 @@ class ContainerOperations:
         *,
         egress: str = "",
     ) -> None:
-        """Change the limits and the restart policy, or the egress list, and wait until the kernel has applied them.
+        """Change a container's resource limits and restart policy, or the destinations it may connect to (`egress`).
 
-        Updates come one after the other, as behind moby's lock. If the kernel refuses, nothing has changed.
+        This waits until the kernel has applied the change. Updates of one container run one at a time, as in moby. If
+        the kernel refuses an update, nothing has changed.
         """
         container_id = state.container_id
         while True:
@@ -390,7 +395,7 @@ class ContainerOperations:
         await self.wait_for_removal(container_id)
 
     async def would_keep_files(self, state: ContainerState, cause: Cause) -> bool:
-        """Return whether undo would keep the files of a container that is removed now."""
+        """Return whether the container's files would be kept for `docker undo` if it were removed now."""
         terms = await self._retention.terms_for(cause, (ObjectKind.CONTAINER, state.container_id))
         return keeping.keeps_files(keeping.container(terms, state, self._store.views.networks))
 
@@ -400,7 +405,7 @@ class ContainerOperations:
         return await self._outcome(container_id, lambda state: state.status in (Status.REMOVED, Status.ABSENT))
 
     async def unlink(self, name: str, cause: Cause) -> None:
-        """Remove a link's name (`docker rm --link web/db`). Both containers stay."""
+        """Remove a legacy link between two containers, as in `docker rm --link web/db`. Both containers stay."""
         owner_name, _, alias = name.strip("/").partition("/")
         if not alias:
             raise Rejected(Reason.SYSTEM, "Conflict, cannot remove the default link name of the container")

@@ -68,7 +68,10 @@ class ContainerLogs:
     async def backlog(
         self, state: ContainerState, query: LogQuery, render: RenderEntries, charge: Charge | None
     ) -> AsyncIterator[bytes]:
-        """Yield what was written so far, for `attach?logs=1`; nothing if the log has no file."""
+        """Yield the output that a container has logged so far, for `attach?logs=1`.
+
+        This yields nothing if the log is not stored in a file.
+        """
         file = self._file(state)
         if file is None:
             return

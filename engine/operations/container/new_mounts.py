@@ -1,4 +1,4 @@
-"""Checks the mounts of a new container, and has its volumes created."""
+"""Checks the mounts of a new container, and creates the volumes that it needs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ class NewMounts:
         return facts, warnings
 
     async def create_in_plugins(self, command: CreateContainer, facts: RuleFacts) -> Sequence[CreateVolume]:
-        """Create the container's new plugin volumes in their plugins, and return the commands for all its volumes."""
+        """Ask volume plugins to create the new volumes that a container needs from them.
+
+        Return the `CreateVolume` commands for all of the container's volumes, including local ones.
+        """
         volumes = volumes_of(command, facts.volume_drivers)
         for volume in volumes:
             await self._plugins.create(volume)

@@ -44,7 +44,8 @@ class ContainerPruner:
         """Remove all stopped containers that match the filters.
 
         Returns:
-            The ids of the removed containers, and the bytes in their read-write layers, unless undo keeps those.
+            The ids of the removed containers, and the bytes freed by deleting their read-write layers. Layers that are
+            kept for `docker undo` are not counted.
         """
         with single_prune(self._prune_lock):
             selection = PruneFilter(filters.validate(PRUNE_FILTERS | {PROTECTED}), self._store.clock.now_ns())

@@ -41,7 +41,10 @@ RenderStats = Callable[[ContainerState, Reading | None, Reading | None], bytes]
 
 
 class StatsSampler:
-    """Measures containers while `run` is running, and renders each document once for all clients."""
+    """Measures the resource usage of containers for `docker stats`, while `run` is running.
+
+    Each measurement is rendered as a JSON document once, and all clients that watch the container get that document.
+    """
 
     def __init__(self, meter: Meter, host: Host, containers: Containers, render: RenderStats) -> None:
         self._meter = meter
@@ -67,9 +70,10 @@ class StatsSampler:
             await trio.sleep(max(0.0, INTERVAL_S - (trio.current_time() - started)))
 
     async def once(self, state: ContainerState, *, one_shot: bool) -> bytes:
-        """Return one document, which is empty if the container is not running.
+        """Return one JSON document with a container's resource usage. It is empty if the container is not running.
 
-        It compares two measurements, unless `one_shot` asks for a single one, now.
+        The document normally has two successive measurements, from which clients compute the CPU usage. With `one_shot`
+        it has a single measurement, which is taken at once.
         """
         if not _is_running(state):
             return self._document(state, None, None)
@@ -85,9 +89,10 @@ class StatsSampler:
                 previous = reading
 
     async def stream(self, state: ContainerState) -> AsyncIterator[bytes]:
-        """Yield a document per measurement until the container is removed; empty ones while it is not running.
+        """Yield a container's resource usage as JSON after each measurement, until the container is removed.
 
-        A container that is not running at first gets a single empty document.
+        While the container is stopped, the documents are empty. If it is not running when the stream begins, the stream
+        ends after one empty document.
         """
         if not _is_running(state):
             yield self._document(state, None, None)

@@ -1,4 +1,7 @@
-"""Reports a disk that runs full, with its largest users: as a condition, and as an event for `replay why`."""
+"""Reports that the data root's disk is nearly full, and what takes the most space on it.
+
+It is reported as a condition (an entry in the engine's list of current problems), and as an event for `replay why`.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def low_space_bytes(disk: DiskSpace) -> float:
 
 
 class DiskAlarm:
-    """Provides the condition `disk`, and records `DiskFilled` when the data root's disk is nearly full."""
+    """Warns that the data root's disk is nearly full, with the condition `disk` and the event `DiskFilled`."""
 
     def __init__(
         self, store: StateStore, config: DaemonConfig, watch: DiskWatch, reclaimer: SpaceReclaimer, sizes: Sizes
@@ -56,7 +59,7 @@ class DiskAlarm:
         """None until the present shortage is measured."""
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield what is wrong, from the latest reading."""
+        """Yield the current problems of the data root's disk, such as too little free space or no free inodes."""
         config = self._config
         root = config.data_root
         disk = self._watch.disk
@@ -93,9 +96,9 @@ class DiskAlarm:
         yield Condition(kind="disk", subject=root, severity=severity, cause=cause, remedy=remedy)
 
     async def run(self) -> None:
-        """Follow the readings until cancelled.
+        """Check each new reading of the free space, and record `DiskFilled` if it is too low. Runs until cancelled.
 
-        A full disk is recorded once, and again only after twice the threshold has been free in between.
+        The event is recorded once per shortage. A shortage ends when the free space exceeds twice `low_space_bytes`.
         """
         data_root = Path(self._config.data_root)
         is_recorded = False

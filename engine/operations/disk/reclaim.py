@@ -1,4 +1,7 @@
-"""Frees space when less than `keep-free` is left, in the order of `FreeingStep`."""
+"""Frees disk space when less than the setting `keep-free` is left.
+
+It deletes data such as the build cache and rotated log files, in the order in which `FreeingStep` lists them.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ STEP_FOLDERS = {
 
 
 class Freed(NamedTuple):
-    """The number of objects that a step has deleted, and their size in bytes; 0 if that is unknown."""
+    """What one clean-up step has deleted: the number of objects, and their total size in bytes (0 if unknown)."""
 
     objects: int = 0
     size: int = 0
@@ -59,12 +62,12 @@ class BuildCache(Protocol):
     """The builder's cache (engine/builder/loader.py)."""
 
     async def free_space(self, needed_bytes: int, cause: Cause) -> Sequence[int]:
-        """Delete unused records of about this size, and return the size of each in bytes."""
+        """Delete unused cache records that add up to about `needed_bytes`, and return the size of each in bytes."""
         ...
 
 
 class SpaceReclaimer:
-    """Keeps space free, if the configuration asks for it.
+    """Deletes dispensable data, such as the build cache, when less space is free than the setting `keep-free`.
 
     Attributes:
         is_exhausted: Space is short, and the last pass has found nothing more to free.

@@ -1,4 +1,4 @@
-"""Warns of named volumes that `docker undo` could not keep, before somebody removes them."""
+"""Warns in advance of named volumes that `docker undo` could not restore after a removal, because of their size."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ MARGIN_SHARE_MIN = 0.01
 
 
 class VolumeSizeWatch:
-    """Knows which volumes exceed undo's `max-size`.
+    """Tracks which volumes are larger than `max-size`, the limit on the data that is kept for `docker undo`.
 
-    Measuring reads whole directory trees, which is too slow for `docker info`, so it runs in the background. It is
-    repeated only when the changes of the free space, in either direction, add up to enough that a volume may have
-    crossed the limit.
+    Measuring reads whole directory trees, which is too slow for `docker info`, so it runs in the background. To avoid
+    needless work, this class adds up how much the disk's free space changes, in either direction. It measures again
+    only when that sum is so large that a volume may have crossed the limit.
     """
 
     def __init__(self, views: Views, retention: RetentionPolicy, watch: DiskWatch, volumes: VolumeReader) -> None:
@@ -47,14 +47,17 @@ class VolumeSizeWatch:
         self._margin_bytes = 0.0
 
     def warnings(self) -> Iterator[str]:
-        """Yield the sentences for `docker info`, from memory."""
+        """Yield the warnings of `docker info` about volumes that `docker undo` could not keep.
+
+        They are based on the last measurement, so this does not read the disk.
+        """
         if self._config.enabled and (disk := self._own_disk or self._watch.disk) is not None:
             volumes = endangered_volumes(self._views)
             sizes = {state.name: self._sizes.get((state.name, state.created_at), 0) for state in volumes}
             yield from unkept_volume_warnings(volumes, sizes, self._config.max_size, self._min_free, disk)
 
     async def run(self, _after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow the readings of the disk until cancelled."""
+        """Measure the volumes again whenever the disk's free space has changed enough, until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._config.enabled:
                 run_forever(nursery, "sizes of volumes", self._measure_forever)

@@ -22,7 +22,7 @@ IDLE_BYTES = 1 << 18
 
 
 class DiskWatch:
-    """The latest reading of the disk.
+    """Polls the free space of the data root's disk, and holds the latest reading.
 
     Attributes:
         disk: None before the first reading.
@@ -38,7 +38,7 @@ class DiskWatch:
         self.error = ""
 
     async def run(self, _after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Read the disk until cancelled."""
+        """Poll the disk's free space until cancelled."""
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "disk watch", self._read_forever)
             task_status.started()

@@ -59,7 +59,7 @@ class ImageRemovals:
         self._plans = RemovalPlans(store.claims)
 
     async def remove(self, reference: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
-        """Remove a name or an image, and wait until its layers have left the store."""
+        """Untag or delete an image as `docker rmi` does, and wait until the layers that it frees are removed."""
         images = self._store.views.images
         plan = partial(self._plans.of, reference, force=force)
         is_given_by_id = not images.resolve(reference).name
@@ -74,10 +74,11 @@ class ImageRemovals:
     async def remove_platforms(
         self, reference: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
     ) -> list[Record]:
-        """Take single platforms from a name. Their images are deleted unless other names have them too.
+        """Remove some platforms, such as `linux/arm64`, from a multi-platform image, for `docker rmi --platform`.
 
-        A deleted platform is reported by the digest of its manifest, which `docker images --tree` shows as its id.
-        Source: moby daemon/containerd/image_delete.go.
+        The image of each such platform is deleted, unless another name still refers to it. A deleted platform is
+        reported by the digest of its manifest, which `docker images --tree` shows as its id. Source: moby
+        daemon/containerd/image_delete.go.
         """
         if not force:
             message = "Content will be removed from all images referencing this variant. Use —-force to force delete."
@@ -97,7 +98,8 @@ class ImageRemovals:
         """Remove the images without a tag, or with `dangling=false` all images that no container uses.
 
         Returns:
-            What was untagged and deleted, and the bytes that this has freed: not what undo or the build cache keeps.
+            A record for each untagged name and each deleted image or layer, and the bytes that were freed. Layers that
+            `docker undo` or the build cache still keeps are not counted.
         """
         filters.validate(PRUNE_FILTERS | {"dangling", UNUSED_FOR})
         with single_prune(self._prune_lock):
@@ -128,7 +130,10 @@ class ImageRemovals:
             return all_records, reclaimed_bytes
 
     async def remove_superseded(self, image_id: str, cause: Cause) -> bool:
-        """Remove an image for `docker upgrade`, unless it has a tag or is needed. Return whether it is removed."""
+        """Remove an image that `docker upgrade` has pulled or replaced, unless it has a tag or is still needed.
+
+        Return whether the image was removed.
+        """
         images = self._store.views.images
 
         def plan() -> Removal | None:

@@ -22,9 +22,10 @@ _GLOB_PART = regexp.compile(r"(?s)\\.|\[[^\]]*\]?|.")
 async def select_images(
     images: Images, filters: Filters, now_ns: int, *, include_all: bool
 ) -> list[tuple[ImageState, Names]]:
-    """Return the images that match the filters, newest first, with those of their names that match.
+    """Return the images that match the filters, newest first, each with those of its names that match.
 
-    Intermediate images are returned only with `include_all`, and the other platforms of a name never.
+    Intermediate images of builds are returned only with `include_all`. A multi-platform name is listed with one of its
+    images; the images of its other platforms are omitted unless they have a name of their own.
 
     Raises:
         Rejected: A filter is invalid, or names an image that does not exist.

@@ -1,8 +1,8 @@
-"""Creates, finds, lists and removes networks: those of this node, and on a manager those of the swarm.
+"""Creates, finds, lists and removes networks: those of this node, and on a manager also those of the swarm.
 
-Subnets are chosen here under one lock. That no networks overlap is a rule over all of them, which a single stream
-cannot check; so choosing and appending must be one step. The same applies to the rule that a configuration network is
-unused.
+Subnets must not overlap. The event log checks rules for one network at a time, so it cannot enforce that. Therefore one
+lock is held from choosing a subnet until the new network is recorded. The same lock ensures that a configuration
+network (`--config-only`) is not removed while another network starts to use it.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ class NetworkOperations:
         return await self._swarm.networks() if self._swarm.status.manages else None
 
     def assignments(self) -> Assigned | None:
-        """Return what the swarm has told this node about its networks, or None if it takes part in none."""
+        """Return what the swarm's managers have assigned to this node, which includes its swarm networks.
+
+        Return None if the node does not take part in a swarm.
+        """
         return self._swarm.membership.assignments if self._swarm.status.node_id else None
 
     # -- create --------------------------------------------------------------------------------------------------------
@@ -94,7 +97,10 @@ class NetworkOperations:
     async def create_local(
         self, body: CreateNetworkBody, cause: Cause, origin: NetworkOrigin | None = None
     ) -> NetworkID:
-        """Like `create`, for a network of this node only. With an origin, it is imported from Docker."""
+        """Create a network that exists on this node only, and return its id when it can be used.
+
+        `origin` is given for a network that is imported from Docker, so that it keeps its id and creation time.
+        """
         store = self._store
         planner = await self._planning.planner()
         planner.check(body)
@@ -144,9 +150,10 @@ class NetworkOperations:
             raise AmbiguousPrefixError(Reason.INVALID, message) from error
 
     async def find(self, reference: str, scope: str = "") -> NetworkState:
-        """Find a network of a scope: "local", "swarm", or "" for any.
+        """Find a network by its id, its name, or a prefix of its id. `scope` is "local", "swarm", or "" for either.
 
-        A manager tries the swarm's networks after the names of local ones, and before prefixes of their ids.
+        On a manager, the order is: a local network with exactly this name or id, then the swarm's networks, and last a
+        local network whose id has this prefix.
         """
         networks = self._store.views.networks
         local = networks.get(reference) or networks.named(reference)
@@ -164,7 +171,7 @@ class NetworkOperations:
         return state
 
     async def select(self, filters: Filters) -> list[NetworkState]:
-        """Return the networks that match the filters: names and ids as regular expressions."""
+        """Return the networks that match the filters. The values of `name` and `id` may be regular expressions."""
         filters.validate(LIST_FILTERS)
         for kind in filters.get("type"):
             if kind not in ("custom", "builtin"):
@@ -186,7 +193,7 @@ class NetworkOperations:
         ]
 
     def decrypted(self, state: NetworkState) -> NetworkState:
-        """Return the network with its secret options, unless their key is lost."""
+        """Return the network with its secret options decrypted. If their key is lost, they stay hidden."""
         return replace(state, settings=state.settings.opened(self._store.vault.decrypt_if_possible))
 
     def _all(self, swarm: SwarmNetworks | None) -> list[NetworkState]:
@@ -215,7 +222,9 @@ class NetworkOperations:
     ) -> None:
         """Remove a network, and wait until its bridge is deleted.
 
-        `requester` is the user for whom a reactor acts. A prune gives its guard as `prune_check`.
+        If a reactor removes the network on behalf of a user, `requester` is that user's request, to which `docker undo`
+        attributes the removal. A prune passes `prune_check`, which runs in the commit and raises if the network has
+        come into use.
         """
         if state.settings.of_swarm:
             await (await self._swarm.networks()).remove(state.network_id, cause)

@@ -1,7 +1,7 @@
-"""How operations reach the swarm: this node's membership, and on a manager the swarm's objects.
+"""Gives operations access to the swarm: to this node's membership, and on a manager to services, networks and volumes.
 
-The modules for those objects are imported at their first use, so that an engine outside a swarm does not load its
-aggregates and planners.
+The modules for those objects are imported at their first use, so that an engine outside a swarm does not load the
+swarm's aggregates and planners.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ class SwarmAccess:
 
     @property
     def membership(self) -> Swarm:
-        """This node's part in a swarm. Raises Rejected if the engine is read-only."""
+        """The object through which this node joins, leaves and uses a swarm.
+
+        Raises Rejected if the engine is read-only.
+        """
         return self._require_backend().membership
 
     def _require_backend(self) -> SwarmBackend:
@@ -75,7 +78,9 @@ class SwarmAccess:
         return self._backend
 
     async def manager(self) -> SwarmManager:
-        """Return this node's manager, with views that are up to date if a majority answers.
+        """Return this node's swarm manager, after bringing its copy of the swarm's state up to date.
+
+        If no majority of the managers answers, the manager is still returned, but its copy may be stale.
 
         Raises:
             Rejected: This node is not a manager, has not yet received the swarm's log, or is excluded from the swarm
@@ -91,41 +96,41 @@ class SwarmAccess:
         return manager
 
     async def note_removal(self, kind: ObjectKind, name: str, object_id: str, cause: Cause) -> None:
-        """Let `docker undo` know that an object of the swarm was removed, which it cannot restore."""
+        """Record that a swarm object was removed, so that `docker undo` can explain why it cannot restore it."""
         command = f"replay at now inspect {short(object_id)}"
         reason = f"objects of a swarm are not kept (`{command}` shows its last specification)"
         await self._retention.note_removal(kind, name, cause, reason)
 
     def has_stack(self, name: str) -> bool:
-        """Whether a stack has services, as far as this node knows. A worker knows only its own containers."""
+        """Return whether a stack with this name has services. A worker can only tell from its own containers."""
         labels = [container.config.labels or {} for container in self._store.views.containers]
         if self.status.manages:
             labels = [service.spec.labels for service in self.membership.manager.views.services]
         return any(of_one.get(STACK_LABEL) == name for of_one in labels)
 
     def has_service(self, name: str) -> bool:
-        """Like `has_stack`, for the name of a service."""
+        """Return whether a service with this name exists. A worker can only tell from its own containers."""
         if self.status.manages:
             return any(service.spec.name == name for service in self.membership.manager.views.services)
         labels = (container.config.labels or {} for container in self._store.views.containers)
         return any(of_one.get("com.docker.swarm.service.name") == name for of_one in labels)
 
     async def networks(self) -> SwarmNetworks:
-        """Return the operations on the swarm's networks. Raises as `manager`."""
+        """Return the operations on the swarm's networks. Raises Rejected unless this node is a working manager."""
         manager = await self.manager()
         from engine.operations.swarm.networks import SwarmNetworks  # noqa: PLC0415 - only a manager loads the swarm
 
         return SwarmNetworks(self._store, self._require_backend().network_planning, manager)
 
     async def volumes(self) -> ClusterVolumes:
-        """Return the operations on cluster volumes. Raises as `manager`."""
+        """Return the operations on cluster volumes. Raises Rejected unless this node is a working manager."""
         manager = await self.manager()
         from engine.operations.swarm.volumes import ClusterVolumes  # noqa: PLC0415 - only a manager loads the swarm
 
         return ClusterVolumes(self._store, self._require_backend().csi_plugins, manager)
 
     async def services(self) -> ServiceOperations:
-        """Return the operations on services and tasks. Raises as `manager`."""
+        """Return the operations on services and tasks. Raises Rejected unless this node is a working manager."""
         manager = await self.manager()
         from engine.operations.swarm.services import ServiceOperations  # noqa: PLC0415 - only a manager loads the swarm
 

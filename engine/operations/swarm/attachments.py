@@ -1,4 +1,7 @@
-"""Finds out whether a network that a container asks for belongs to the swarm, and gets it an address there."""
+"""Attaches standalone containers to swarm networks.
+
+If a network that a container names belongs to the swarm, the container gets its address from a manager.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,10 @@ async def swarm_endpoints(
 async def with_swarm_networks(
     views: Views, attachments: SwarmAttachments | None, stack: AsyncExitStack, container_id: str, request: Request
 ) -> Request:
-    """Apply `swarm_endpoints` to all networks of a new container."""
+    """Attach a new container to each swarm network that it names, and return the request with the assigned endpoints.
+
+    The caller must record the container before it closes `stack`, as for `swarm_endpoints`.
+    """
     host = request.host
     requested = request.networking.endpoints_config or {host.network_mode: None}
     endpoints: dict[str, EndpointConfig | None] = {}

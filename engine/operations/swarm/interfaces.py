@@ -1,4 +1,4 @@
-"""What operations need of this node's part in a swarm. The reactors, one layer above, implement it."""
+"""The interfaces through which operations use the swarm. The reactors, one layer above, implement them."""
 
 from __future__ import annotations
 
@@ -25,20 +25,29 @@ S = TypeVar("S")
 
 
 class SwarmManager(Protocol):
-    """A manager's side of its swarm (engine/swarm/manager/manager.py)."""
+    """This node in its role as a swarm manager, which reads and changes the swarm's state.
+
+    It is implemented in engine/swarm/manager/manager.py.
+    """
 
     node_id: NodeID
     views: SwarmViews
 
     @property
     def swarm(self) -> SwarmState:
-        """The swarm's own state. Raises Rejected while there is no log yet."""
+        """The state of the swarm as a whole, such as its spec.
+
+        Raises Rejected if this manager has not yet received the swarm's event log.
+        """
         ...
 
     async def execute(self, *commands: Command, cause: Cause) -> Any: ...
 
     async def refresh(self) -> bool:
-        """Bring the views to what is committed anywhere. Return False if no majority answers."""
+        """Update this manager's copy of the swarm's state with all changes that the swarm has committed.
+
+        Return False if no majority of the managers answers. The copy may be stale then.
+        """
         ...
 
     async def refresh_for_client(self) -> bool:
@@ -50,7 +59,10 @@ class SwarmManager(Protocol):
     def read_logs(
         self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery
     ) -> AsyncGenerator[list[LogEntry]]:
-        """Yield the lines of a service's tasks, or of one, from all nodes. Raises DriverError if some are missing."""
+        """Yield the log lines of a service's tasks, or of a single task, from all nodes.
+
+        Raises DriverError if some of the logs could not be read.
+        """
         ...
 
     def seal(self, value: bytes) -> EncryptedValue: ...
@@ -71,10 +83,10 @@ class SwarmManager(Protocol):
 
 
 class SwarmSettings(Protocol):
-    """What users change of a swarm (engine/swarm/manager/settings.py). Methods raise Rejected."""
+    """Changes the settings of a swarm and its nodes (engine/swarm/manager/settings.py). Methods raise Rejected."""
 
     def unlock_key(self) -> str:
-        """`SWMKEY-1-...`; "" while managers are not locked."""
+        """Return the key that unlocks a restarted manager, as `SWMKEY-1-...`; "" if autolock is off."""
         ...
 
     async def update(
@@ -87,7 +99,7 @@ class SwarmSettings(Protocol):
 
 
 class SwarmAttachments(Protocol):
-    """Standalone containers on the swarm's networks (engine/swarm/agent/attachments.py)."""
+    """Attaches standalone containers to the swarm's networks (engine/swarm/agent/attachments.py)."""
 
     def attaching(
         self, container_id: str, network: str, config: EndpointConfig

@@ -37,7 +37,10 @@ class SwarmNetworks:
         self.views = manager.views
 
     def all(self) -> list[NetworkState]:
-        """Return the networks in the form of local ones, with the endpoints on this node."""
+        """Return the swarm's networks as `NetworkState`, like local ones.
+
+        Each lists only the endpoints on this node.
+        """
         return [self._as_local(network) for network in self.views.networks]
 
     def find(self, reference: str) -> NetworkState:
@@ -98,7 +101,7 @@ class SwarmNetworks:
         raise Rejected(Reason.UNAVAILABLE, f"network {network_id} is still waiting for its plugins")
 
     def is_unused(self, network_id: str) -> bool:
-        """Whether `prune` removes the network."""
+        """Return whether `docker network prune` may remove the network: it is unused, and not the ingress network."""
         try:
             network = self.views.networks.find(network_id)
             remove_swarm_network(self.views, network)
@@ -107,10 +110,10 @@ class SwarmNetworks:
         return not (network.ingress or network.attachments)
 
     async def remove(self, network_id: str, cause: Cause) -> None:
-        """Remove a network.
+        """Remove a swarm network.
 
-        A container that has just ended counts as running until its node has reported that, so the removal waits a
-        moment for such reports.
+        A container that has just exited still counts as attached until its node has reported the exit. So this first
+        waits up to `REPORTS_WAIT_S` seconds for such reports.
         """
         with trio.move_on_after(REPORTS_WAIT_S):
             await self._manager.until(

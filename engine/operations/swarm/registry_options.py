@@ -11,7 +11,8 @@ class RegistryOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How the image of a service is resolved and pulled.
 
     Attributes:
-        pin_digest: Add the digest that the image's tag has now, for clients that do not do it themselves.
+        pin_digest: Ask the registry for the tag's current digest, and add that to the image name. This is for clients
+            that do not do it themselves.
     """
 
     credentials: Credentials | None = None

@@ -26,7 +26,7 @@ S = TypeVar("S", bound=FileState)
 
 
 class FileResource(msgspec.Struct, Generic[S], frozen=True):
-    """What differs between secrets and configs."""
+    """Describes either secrets or configs, so that the same operations can handle both kinds of swarm object."""
 
     kind: FileKind[S]
     name_kind: NameKind
@@ -98,7 +98,10 @@ class FileOperations(Generic[S]):
     async def update(
         self, reference: str, version: int, name: str, labels: Mapping[str, str], value: bytes | None, cause: Cause
     ) -> None:
-        """Change the labels. The name, and the value if it is given, must be the current ones."""
+        """Change the labels of a secret or config. Nothing else can change.
+
+        `name` must be the current name. `value` must be the current value, or None.
+        """
         manager = await self._swarm.manager()
         state = self._resource.view(manager.views).find(reference)
         stored = manager.open(state.value) if isinstance(state.value, EncryptedValue) else state.value or b""

@@ -139,7 +139,8 @@ class ServiceOperations:
             version: The version of the service on which the client has based the spec.
             spec: The whole new spec.
             registry: How its image is resolved.
-            fallback_revision: The revision whose credentials are kept if the client sent none.
+            fallback_revision: The number of an existing version of the service's spec. Its registry credentials are
+                reused if the client has sent none.
             cause: Who updates the service.
         """
         now_ns = self._store.clock.now_ns()
@@ -150,7 +151,10 @@ class ServiceOperations:
         await self.manager.execute(command, cause=cause)
 
     async def roll_back(self, service: ServiceState, version: int, cause: Cause) -> None:
-        """Return to the previous spec, if all that it refers to still exists."""
+        """Return a service to its previous spec.
+
+        This is refused if that spec names something that is gone, such as a secret.
+        """
         if service.previous:
             resolved_spec(self._views, service.revisions[service.previous].spec, service.id)
         command = RollBackService(service_id=service.id, at=self._store.clock.now_ns(), version=version)
@@ -227,12 +231,15 @@ class ServiceOperations:
 
 
 def desired_state(task: TaskState, service: ServiceState) -> str:
-    """Return a task's desired state in Docker's terms, in which the task of a job is to be "complete"."""
+    """Return a task's desired state as Docker's API names it. For the task of a job, "running" becomes "complete"."""
     return "complete" if task.desired is Phase.RUNNING and service.spec.mode.is_job else task.desired.value
 
 
 def node_of(task: TaskState, service: ServiceState) -> str:
-    """Return a task's node. The task of a global service has one before it is assigned."""
+    """Return the id of a task's node.
+
+    The task of a global service is created for one node, so it has a node even before the scheduler assigns it.
+    """
     return task.slot if service.spec.mode.is_global else task.node_id
 
 

@@ -61,7 +61,7 @@ class ClusterVolumes:
         return self._volumes.get(reference) or next(named, None)
 
     def inspect(self, reference: str) -> ClusterVolumeState:
-        """Return a volume with its secrets."""
+        """Find a cluster volume, and return it with its secrets decrypted."""
         return self._volumes.find(reference).opened(self._manager.open)
 
     async def create(self, settings: VolumeSettings, cause: Cause) -> ClusterVolumeState:
@@ -83,7 +83,10 @@ class ClusterVolumes:
         return replace(command, settings=public, secrets=self._manager.seal(msgspec.json.encode(command.settings)))
 
     async def update(self, reference: str, version: int, spec: ClusterVolumeSpec, cause: Cause) -> None:
-        """Change the availability. Clients send the whole spec, of which nothing else may change."""
+        """Change a cluster volume's availability, such as `active` or `drain`.
+
+        Clients send the whole spec. A change to any other field is refused.
+        """
         volume = self.inspect(reference)
         current = volume.settings.spec
         for field in msgspec.structs.fields(spec):

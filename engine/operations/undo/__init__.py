@@ -1,1 +1,4 @@
-"""`docker undo`: its requests, and the workflow that completes restores and applies the limits."""
+"""`docker undo`, which restores removed objects such as containers and volumes.
+
+This package handles its requests, completes restores in the background, and limits how much is kept for it.
+"""

@@ -1,4 +1,7 @@
-"""Checks whether removed objects can come back: that their files are there, and that the host can run them."""
+"""Checks whether `docker undo` can restore removed objects.
+
+Their files must exist, and the host must be able to run them.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ PORTS_CHECKED_MAX = 64
 
 
 class FileChecks:
-    """Compares the records of removed objects with the disk. Methods raise Rejected and DriverError."""
+    """Checks that the files of removed objects are still on the disk. Methods raise Rejected and DriverError."""
 
     def __init__(
         self,
@@ -83,7 +86,11 @@ class FileChecks:
         return list(pulls.values())
 
     async def check(self, records: Sequence[KeptState], pulls: Sequence[KeptState]) -> None:
-        """Check that files and keys are still there, and that no unknown folder has the name of a volume."""
+        """Raise Rejected if the files, image layers or encryption keys that these removed objects need are gone.
+
+        The layers of the images in `pulls` count as present, because they will be pulled. A volume is also refused if a
+        folder with its name already exists although the engine knows no such volume.
+        """
         store = self._store
         await self._placements.require(folders_of_kept(records))
         stored = await self._layers.inventory()
@@ -136,7 +143,7 @@ class FileChecks:
 
 
 class HostChecks:
-    """Looks for the ports, devices and bind sources that containers need. Methods raise Rejected."""
+    """Checks that the host has the ports, devices and bind sources that containers need. Methods raise Rejected."""
 
     def __init__(
         self,
@@ -153,7 +160,7 @@ class HostChecks:
         self._folders = folders
 
     async def check_ports(self, records: Sequence[KeptState], rehearsal: Rehearsal) -> None:
-        """Check that no program of the host listens on a port that a container publishes."""
+        """Raise Rejected if a program on the host listens on a fixed host port that a restored container needs."""
         held = rehearsal.state(PORTS, "host").held
         # The engine itself listens on the ports of the containers that a replacement will remove.
         before = self._store.log.newest(PORTS, "host").held
@@ -179,10 +186,11 @@ class HostChecks:
         return warnings
 
     async def without_second_writers(self, selection: Selection, leaving: Collection[str]) -> Selection:
-        """Keep a restored container stopped, also at later boots, if a newer container is running on its data.
+        """Return the selection, changed so that no restored container starts on data that a newer one can write to.
 
-        Two writers could corrupt the data: these two have never run together, and a database's lock file does not work
-        across containers. `leaving` has the ids of the containers that the undo removes, which do not count.
+        Such a container is restored, but stays stopped, also at later boots. Two writers could corrupt a volume or
+        folder: the two containers have never run together, and a database's lock file does not work across containers.
+        `leaving` has the ids of the containers that the undo removes, which do not count as writers.
         """
         records = []
         notes = list(selection.notes)
@@ -224,7 +232,10 @@ class HostChecks:
             return False
 
     async def check_binds_and_devices(self, starting: Sequence[ContainerState]) -> None:
-        """Check that disks, devices and the sources of binds exist. The start creates the sources of `--volume`."""
+        """Raise Rejected if a disk, a device or the source of a bind mount that these containers need is missing.
+
+        The source of a `--volume` bind may be missing, because the container's start creates it.
+        """
         for state in starting:
             try:
                 for point in state.mounts:

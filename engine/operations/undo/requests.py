@@ -1,4 +1,4 @@
-"""Lists, restores and forgets removed objects.
+"""Handles the requests of `docker undo`: it lists removed objects, restores them, or deletes them for good.
 
 A restore checks everything first, and then appends one transaction. Reactors complete it, also after a crash.
 """
@@ -103,11 +103,17 @@ class UndoOperations:
         self._host = host
 
     def removals(self) -> list[Removal]:
-        """Return all removals, the newest first."""
+        """Return the removals that `docker undo` knows, newest first.
+
+        Each has the objects that one command has removed.
+        """
         return removals_of(self._store.views.kept.listed())
 
     def superseded(self) -> set[str]:
-        """Return the ids of the removed containers that others have replaced, as in an update."""
+        """Return the ids of the removed containers that a later container has replaced.
+
+        The later container has taken the name, or the same place in a Compose project, as after `docker compose up`.
+        """
         return superseded(self._store.views)
 
     def sizes(self) -> limits.Sizes:
@@ -124,10 +130,11 @@ class UndoOperations:
         remover: SuccessorRemover | None = None,
         dry_run: bool = False,
     ) -> Outcome:
-        """Restore a removal or an object, and wait until the containers that ran are started.
+        """Restore one removed object, or all that one command has removed, and start the containers that were running.
 
-        `new_name` is for a single object. A network whose automatic subnet was taken gets another.
-        With a `remover`, the objects that have taken the names are replaced. `credentials` are for pulls, by registry.
+        `new_name` restores a single object under another name. If the subnet of a network was chosen automatically and
+        is now in use, the network gets a new one. With a `remover` (`--replace`), existing objects that have the same
+        names are removed first. `credentials` has a login for each registry, in case images must be pulled again.
         """
         if not self._settings.config.undo.enabled:
             raise Rejected(Reason.NOT_IMPLEMENTED, 'undo is turned off by "undo" in daemon.json')
@@ -178,7 +185,9 @@ class UndoOperations:
                 check_unlocked(locked)
 
     async def rehearse_records(self, records: Sequence[KeptState], cause: Cause, after: Sequence[Command]) -> list[str]:
-        """Do a dry run of `restore_records`, as if the commands in `after` had been executed first.
+        """Check that these removed objects could be restored, without changing anything.
+
+        The check assumes that the commands in `after` have been executed first.
 
         Returns:
             The host names of the registries from which images would have to be pulled.
@@ -189,7 +198,7 @@ class UndoOperations:
     async def restore_records(
         self, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]
     ) -> None:
-        """Restore exactly these undo records, for a rollback, and wait until that is complete.
+        """Restore exactly the removed objects in `records`, for a rollback, and wait until that is complete.
 
         This also waits for restores that the same requester began before a crash.
         """
@@ -210,7 +219,11 @@ class UndoOperations:
         return with_free_subnets(selection, replace(space, networks=staying))
 
     async def forget(self, choice: Choice | None, cause: Cause, *, dry_run: bool = False) -> Outcome:
-        """Delete the files and keys of the chosen objects, or with None of all. Return when they are gone."""
+        """Delete the kept files and encryption keys of removed objects for good, and wait until they are gone.
+
+        If `choice` is None, this applies to all removed objects. Those that `docker rollback` needs are skipped with a
+        warning.
+        """
         store = self._store
         sizes = self.sizes()
         await trio.lowlevel.checkpoint()  # The sizes and the choice both look at every record.

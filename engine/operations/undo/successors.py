@@ -1,4 +1,7 @@
-"""Removes the objects that are in the way of `docker undo --replace`, with the operations that clients use."""
+"""Removes the existing objects that have the names which `docker undo --replace` needs for the restored ones.
+
+It removes them through the same operations as a client's request does.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,11 @@ from engine.reactors.retention import RetentionPolicy
 
 
 class SuccessorRemover:
-    """Removes successors only if undo can keep them. Methods raise Rejected and DriverError."""
+    """Removes the objects that `docker undo --replace` displaces, provided that they can be restored in turn.
+
+    These objects are called successors, because they have taken the names of removed objects. Methods raise Rejected
+    and DriverError.
+    """
 
     def __init__(
         self,
@@ -44,10 +51,10 @@ class SuccessorRemover:
         self._sizes = sizes
 
     async def plan(self, successors: Successors, cause: Cause) -> Sequence[Command]:
-        """Return the commands of the removal, for a rehearsal.
+        """Return the commands that would remove the objects in `successors`, so that the caller can simulate them.
 
         Raises:
-            Rejected: CONFLICT if the removal would destroy something.
+            Rejected: CONFLICT if `docker undo` could not restore one of them, for example a volume that is too large.
         """
         store = self._store
         commands = list(removal_of(successors, store.views, await self._terms(cause)))
@@ -67,7 +74,10 @@ class SuccessorRemover:
         return commands
 
     async def check_room(self, replaced: Sequence[KeptState], pulls: Sequence[KeptState]) -> None:
-        """Raise Rejected if the images that the undo pulls would push the replaced objects out of undo."""
+        """Raise Rejected if pulling the images in `pulls` would leave no room to keep the `replaced` objects.
+
+        The data of those objects would be deleted to free space, so the user could not undo the replacement.
+        """
         if not pulls:
             return
         size = limits.bytes_to_pull(pulls, self._store.views.images)
@@ -77,7 +87,10 @@ class SuccessorRemover:
                 raise not_kept(str(record.removed), f"after the pull of {human_size(size)} of images, {shortage}")
 
     async def remove(self, successors: Successors, cause: Cause) -> None:
-        """Stop the containers, and then remove everything, as one command of the user."""
+        """Stop the containers in `successors`, and remove its containers, networks, volumes and tags.
+
+        All of that is attributed to one command of the user, so that a single `docker undo` can bring it back.
+        """
         containers = (*successors.containers, *successors.users)
         with self._store.claims.holding((ObjectKind.CONTAINER, state.container_id) for state in containers):
             await self._containers.stop_in_order(containers, cause)

@@ -1,4 +1,7 @@
-"""Completes restores, and keeps removed objects within their limits. reactors/kept_files.py deletes their files."""
+"""The background work of `docker undo`: it completes restores, and discards removed objects that exceed a limit.
+
+The limits are on age, number and disk space. reactors/kept_files.py deletes the files of discarded objects.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,10 @@ class UndoWorkflow:
         self.cancel_scope = trio.CancelScope()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Complete what an earlier engine has left, then follow the log from `after`."""
+        """Complete the restores that a restart has interrupted, and then those requested after log position `after`.
+
+        Meanwhile, discard the removed objects that exceed the limits of `docker undo`.
+        """
         with self.cancel_scope:
             async with trio.open_nursery() as nursery:
                 tasks = KeyedTasks(nursery)

@@ -1,4 +1,4 @@
-"""Drops the upgrades that are no longer kept, and removes the snapshots whose time is up."""
+"""Drops old upgrades, which then can no longer be rolled back, and removes snapshots that have expired."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _CAUSE = Cause(actor=UPGRADE_ACTOR, correlation="expiry")
 
 
 class UpgradeExpiry:
-    """Applies the limits on upgrades and on snapshots that expire."""
+    """A background task that drops the records of old upgrades, and removes expired snapshots that nothing needs."""
 
     def __init__(self, store: StateStore, config: DaemonConfig, snapshots: SnapshotOperations) -> None:
         self._store = store

@@ -1,4 +1,7 @@
-"""Takes over what versions up to 0.6 have recorded about deployments (aggregates/legacy_deployments.py)."""
+"""Converts the deployment records of engine versions up to 0.6, the predecessors of today's upgrade records.
+
+The old format is in aggregates/legacy_deployments.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Looks at the containers of a project and at their ports, for the rules in planning/upgrade/check.py."""
+"""Observes a Compose project's containers and the ports on which they listen.
+
+planning/upgrade/check.py uses the observations to decide whether the project works after an upgrade or a rollback.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ Say = Callable[[str], Awaitable[None]]
 
 
 class ProjectObserver:
-    """Observes projects by their names.
+    """Observes the containers of Compose projects, to find out whether they work before and after an upgrade.
 
     Attributes:
         booted: Set when the restart policies have started their containers after the engine's start.
@@ -43,13 +46,19 @@ class ProjectObserver:
         self.booted = booted
 
     def limits(self, timeout_ns: int = 0) -> Limits:
-        """Return the configured times of a check, or those for a timeout that the user has given."""
+        """Return how long a project must work to pass the check after an upgrade, and when that check times out.
+
+        `timeout_ns` is the user's `--timeout`. If it is 0, the configured timeout applies.
+        """
         config = self._settings.config
         timeout_s = timeout_ns / SECOND_NS or config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S
         return Limits(config.deployment_observation_s, timeout_s, is_fixed=timeout_ns > 0)
 
     def steady_since_ns(self) -> int:
-        """Return the time since which a container must have run to be out of a crash loop."""
+        """Return the start of the observation period that ends now, in ns.
+
+        A container that its restart policy has restarted after this time counts as crashing.
+        """
         return self._store.clock.now_ns() - int(self.limits().observation_s * SECOND_NS)
 
     def containers(self, project: str) -> list[ContainerState]:
@@ -57,7 +66,10 @@ class ProjectObserver:
         return self._store.views.containers.of_scope(f"project/{project}")
 
     async def observe(self, project: str) -> list[Observation]:
-        """Return the containers of a project's services and hooks, all as they are at one moment."""
+        """Return the current state and listening ports of each container of a Compose project.
+
+        The containers of `pre_start` hooks are included. All states are read at the same moment.
+        """
         views = self._store.views
         ports = {state.container_id: await self._ports_of(state) for state in self.containers(project)}
         states = (*self.containers(project), *hooks_of(project, views))
@@ -70,14 +82,21 @@ class ProjectObserver:
         return frozenset()
 
     async def members(self, project: str) -> tuple[Member, ...]:
-        """Return the containers of a project's services, with what they do now."""
+        """Return a record of each container of a project's services, including how well it works now.
+
+        For example, a container may be working, crashing or stopped. An upgrade compares the new version with that.
+        """
         return tuple(member for member in self.members_of(await self.observe(project)) if member.service)
 
     def members_of(self, observations: Iterable[Observation]) -> list[Member]:
         return [member_of(observation, self.steady_since_ns(), self._store.views) for observation in observations]
 
     async def settle(self, project: str, say: Say) -> None:
-        """Wait until a project's containers have finished starting, so that the baseline of an upgrade is accurate."""
+        """Wait until a project's containers have finished starting.
+
+        An upgrade first notes how well each container works, to compare the new version with that. A container that is
+        still starting would be misjudged.
+        """
         await self.booted.wait()
         exits = {state.container_id: state.exits for state in self.containers(project)}
         is_announced = False
@@ -118,7 +137,7 @@ class ProjectObserver:
         return Check(expected, self.limits(timeout_ns), trio.current_time())
 
     async def verdict(self, project: str, check: Check) -> Verdict:
-        """Observe a project until a check has its result."""
+        """Observe a project repeatedly until `check` has decided whether it works, and return that decision."""
         while True:
             if (verdict := check.judge(await self.observe(project), trio.current_time())) is not None:
                 return verdict

@@ -43,7 +43,7 @@ class Run(NamedTuple):
     non_data: Collection[Data]
 
     def about_data(self, coverage: Coverage) -> Iterator[str]:
-        """Yield sentences that say what the snapshot covers, and what not."""
+        """Yield sentences that list the volumes and folders in the upgrade's snapshot, and those left out."""
         describe = self.facts.mounts.describe
         saved = [describe(data) for data in (*map(data_in, coverage.sources), *coverage.absent)]
         yield f"The snapshot covers: {', '.join(sorted(saved))}." if saved else "There is no data for a snapshot."
@@ -90,7 +90,11 @@ class UpgradePlanner:
         return Run(state, request, facts, UpgradePlan(state, request, facts, views), non_data)
 
     async def check(self, run: Run, cause: Cause) -> Coverage:
-        """Make every check that the snapshot and the rollback would make. The result has all refusals."""
+        """Check before an upgrade that its snapshot could be taken, and that a rollback would succeed.
+
+        Return what the snapshot would include. The result's `refusals` has every reason not to begin the upgrade. With
+        `--no-rollback`, the rollback is not checked.
+        """
         plan = run.plan
         coverage = await self._survey.coverage(run.facts.mounts, run.facts.covered, plan.containers, run.request.files)
         coverage.refusals[:0] = plan.refusals()
@@ -126,7 +130,7 @@ class UpgradePlanner:
         )
 
     def upgrade(self, run: Run, coverage: Coverage, members: tuple[Member, ...], cause: Cause) -> Upgrade:
-        """Return the record with which the upgrade begins."""
+        """Return the `Upgrade` record that is written to the event log when the upgrade begins."""
         state, request, facts, plan, _ = run
         saved_data = list(map(data_in, coverage.sources))
         saved_names = tuple(source.name for source in coverage.sources)

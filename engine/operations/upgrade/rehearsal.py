@@ -1,4 +1,7 @@
-"""Finds out without a change whether a rollback can succeed: before an upgrade, and before `docker rollback`."""
+"""Checks whether a rollback would succeed, without changing anything.
+
+This is done before an upgrade begins, and again before `docker rollback`.
+"""
 
 from __future__ import annotations
 

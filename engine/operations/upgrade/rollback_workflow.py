@@ -79,7 +79,11 @@ class RollbackWorkflow:
         self._snapshots = snapshots
 
     async def perform(self, state: UpgradeState) -> None:
-        """Take a rollback to its next status. After a DriverError, call it again."""
+        """Carry out the next phase of a project's rollback. After a DriverError, call it again.
+
+        The first phase restores and starts the older version. If the restore fails, a second phase brings the newer
+        version back.
+        """
         rollback = state.rollback
         assert rollback is not None
         if state.status is UpgradeStatus.COMPENSATING:
@@ -262,7 +266,10 @@ class RollbackWorkflow:
         return [state for member, state in states if not state.alive and steps.must_run(member, state)]
 
     async def start_in_order(self, states: Sequence[ContainerState], cause: Cause) -> list[str]:
-        """Start containers after their dependencies, even if a condition is not met. Return the errors."""
+        """Start containers in dependency order, and return a message for each one that fails to start.
+
+        Each container first waits for its `depends_on` conditions, but is started even if they fail or time out.
+        """
         store = self._store
         dependencies = DependencyWait(store, int(self._observer.limits().timeout_s))
         errors = []

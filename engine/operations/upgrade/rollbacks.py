@@ -1,4 +1,7 @@
-"""The requests of `docker rollback`: list upgrades, take one back, forget them. rollback_workflow.py does the work."""
+"""Handles the requests of `docker rollback`: it lists a project's upgrades, reverts them, or deletes their records.
+
+rollback_workflow.py performs the rollback itself.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,8 @@ class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of `docker rollback`.
 
     Attributes:
-        to: The number of the upgrade to take back, together with all later ones; 0 for the default.
+        to: The number of the upgrade to revert, together with all later ones. With 0, that is normally the newest
+            upgrade that was not reverted yet.
         revision: `RollbackResult.revision` of the dry run that the user has confirmed. The rollback is refused if the
             project has changed since then. "" skips this check.
         force: Go on although other clients have replaced containers since that upgrade.
@@ -67,8 +71,9 @@ class RollbackResult(NamedTuple):
 
     Attributes:
         restored: The snapshots that the data goes back to.
-        revision: Identifies the upgrades and containers for which it was planned.
-        is_abort: The upgrade is still in progress.
+        revision: A digest of the project's upgrade count and containers when the rollback was planned. The client sends
+            it back to confirm a dry run.
+        is_abort: The rollback aborts an upgrade that is still in progress.
         outcome: How the rollback has ended; None for a dry run.
     """
 
@@ -100,7 +105,7 @@ class RollbackOperations:
         self._snapshots = snapshots
 
     def projects(self) -> list[str]:
-        """Return the names of the projects that have an upgrade to take back."""
+        """Return the names of the Compose projects that have an upgrade in progress, or one kept for a rollback."""
         return sorted(state.project for state in self._store.views.upgrades if state.kept or state.open)
 
     def find(self, name: str) -> UpgradeState:
@@ -117,7 +122,11 @@ class RollbackOperations:
         return list(filter(None, map(self._store.views.snapshots.ready, upgrade.snapshots)))
 
     async def forget(self, name: str, cause: Cause) -> int:
-        """Drop a project's upgrades with their snapshots, containers and keys, and return their number."""
+        """Delete what is kept to roll a project back, and return the number of upgrades that were dropped.
+
+        That is the record of each upgrade, its snapshots, and the containers that it has replaced, with their
+        encryption keys.
+        """
         views = self._store.views
         state = self.find(name)
         check_unlocked(state)

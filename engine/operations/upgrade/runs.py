@@ -38,16 +38,17 @@ _CLIENT_GONE = Failure(cause="`docker upgrade` was ended, or has lost its connec
 
 
 class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What the client needs to know to pull and build.
+    """What the client of `docker upgrade` needs to know to pull and build images before the upgrade begins.
 
     Attributes:
-        selected: The services of the parts that the user has asked for. It is empty if the project has no containers.
+        selected: The services that the user has asked for, and those that must be upgraded together with them. It is
+            empty if the project has no containers.
         registries: The host names of the registries that a preview with credentials would ask for digests.
         answers: The digests that the registries have reported, by image name. The client sends them back in its next
             requests.
         errors: A sentence for each registry that has failed.
-        pins: For each service that is not left out, a map from its image names to the `name@digest` to pull instead.
-        missing: The services whose own image is not here.
+        pins: For each service that may be upgraded, a map from its image names to the `name@digest` to pull instead.
+        missing: The services whose image is not on this host.
     """
 
     selected: Sequence[str] = ()
@@ -98,7 +99,11 @@ class UpgradeRuns:
     async def preview(
         self, project: str, request: UpgradeRequest, credentials: Mapping[str, Credentials] | None, cause: Cause
     ) -> Preview:
-        """Plan before the pulls. With `credentials`, which are by registry, first ask the registries for digests."""
+        """Plan an upgrade without starting it, to tell the client which images to pull.
+
+        If `credentials` (a login for each registry) is not None, this first asks the registries for the images' current
+        digests.
+        """
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
             return Preview()
@@ -120,9 +125,10 @@ class UpgradeRuns:
         )
 
     async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
-        """Upgrade a project if it has changed. The last message is the outcome.
+        """Upgrade a Compose project if its containers differ from the services in the request.
 
-        If this is cancelled before `compose up` has ended, the upgrade is rolled back.
+        `send` passes progress and instructions to the client, and last the outcome. If this is cancelled before
+        `compose up` has ended, the upgrade fails, and is normally rolled back.
         """
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
@@ -208,7 +214,7 @@ class UpgradeRuns:
         return state.outcome
 
     def end_step(self, project: str, token: str, exit_code: int) -> None:
-        """Take the exit code of the command that an `Instruction` has asked for."""
+        """Accept the client's report that the Compose command of the last `Instruction` has ended with `exit_code`."""
         session = self._sessions.by_token(token)
         if session.project != project:
             raise Rejected(Reason.CONFLICT, f"that token is not for the project {project}")
@@ -223,7 +229,7 @@ class UpgradeRuns:
         return outcome
 
     async def report_failure(self, project: str, failure: str, cause: Cause) -> Outcome:
-        """Record that a run has failed in the client before it has changed anything."""
+        """Record that `docker upgrade` has failed in the client before the project was changed, as in a pull."""
         state = self._state(project)
         advice = "See the output of `docker upgrade`."
         refusal = Omission(key="client", text=failure.removesuffix("."), advice=advice, exit_code=ExitCode.INCOMPLETE)

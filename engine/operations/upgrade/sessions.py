@@ -1,4 +1,6 @@
-"""Connects the client of an upgrade in progress with its workflow, and lets only that client change the project.
+"""Coordinates an upgrade in progress between the `docker upgrade` client and the engine's upgrade workflow.
+
+During the upgrade, only that client may change the project.
 
 Sessions exist only in memory. If the log has an upgrade in progress but there is no session for it, the engine was
 restarted in the middle, and the upgrade is rolled back.
@@ -26,7 +28,7 @@ DRAIN_S = 30.0
 
 
 class Step(enum.Enum):
-    """A command of Compose that the client runs."""
+    """A Compose command that the engine asks the client of `docker upgrade` to run."""
 
     STOP = "stop"
     UP = "up"
@@ -53,13 +55,14 @@ class Assignment(NamedTuple):
 
 
 class Session:
-    """One open upgrade.
+    """The in-memory state of one upgrade in progress, which the client's request and the upgrade workflow share.
 
     Attributes:
         step: The command that the client has to run, or None.
         check: The check of the new version; None before `compose up`.
-        verdict: Its result, or None.
-        needs_client: True until `compose up` has succeeded.
+        verdict: The result of `check`, or None while there is none.
+        needs_client: True until the client has reported the end of `compose up`, or that command turns out to be
+            unnecessary.
         failure: Why the upgrade ends early, or None.
         is_aborted: A user has asked for its rollback.
         cancel_scope: Surrounds the workflow's work for this upgrade.
@@ -96,7 +99,10 @@ class Session:
         self._step_ended.set()
 
     def fail(self, failure: Failure) -> None:
-        """End the upgrade, and admit no more requests. Only the first failure counts."""
+        """Mark the upgrade as failed, cancel its work, and refuse further requests with its token.
+
+        If this is called several times, the first failure is kept.
+        """
         self.failure = self.failure or failure
         self.step = None
         self.cancel_scope.cancel()
@@ -109,7 +115,7 @@ class Session:
 
     @contextmanager
     def request(self) -> Iterator[None]:
-        """Surround a request of the client."""
+        """Count a request of the upgrade's client as in progress during the block, so that `drain` can wait for it."""
         ended = trio.Event()
         self._requests.add(ended)
         try:
@@ -120,7 +126,7 @@ class Session:
 
 
 class Sessions:
-    """The sessions of all open upgrades. Methods raise Rejected(CONFLICT)."""
+    """Holds the `Session` of each upgrade in progress, by project. Methods raise Rejected(CONFLICT)."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -130,7 +136,11 @@ class Sessions:
         return self._by_project.get(project)
 
     def open(self, project: str, assignment: Assignment) -> Session:
-        """Create a session. That comes before the upgrade's first event, so that the workflow finds it."""
+        """Create the session for a project's upgrade.
+
+        Call this before the upgrade's first event is recorded, because the workflow looks for the session when it sees
+        that event.
+        """
         if project in self._by_project:
             raise Rejected(Reason.CONFLICT, f"an upgrade of the project {project} is in progress")
         session = self._by_project[project] = Session(project, self._store.entropy.hex_id(), assignment)

@@ -1,4 +1,4 @@
-"""Finds out on the host what a project's data is, and whether its snapshot could be taken and restored."""
+"""Finds out whether a snapshot of a Compose project's volumes and folders could be taken and restored."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class DataSurvey:
         self._files = files
 
     async def non_data(self, mounts: ProjectMounts) -> list[Data]:
-        """Return the writable binds that are system paths, sockets or single files."""
+        """Return the writable bind mounts that cannot be in a snapshot: system paths, sockets and single files."""
         found: list[Data] = []
         for folder in (data for data in mounts.writable if isinstance(data, Folder)):
             try:
@@ -64,11 +64,11 @@ class DataSurvey:
     async def coverage(
         self, mounts: ProjectMounts, covered: Sequence[Data], containers: Sequence[ContainerState], files: Sequence[str]
     ) -> Coverage:
-        """Check the data that is to get a snapshot.
+        """Find out which of a project's volumes and folders can have a snapshot, and what prevents it for the others.
 
         Args:
             mounts: The project's mounts.
-            covered: The data among them.
+            covered: The volumes and folders that should get a snapshot.
             containers: The project's containers.
             files: The paths of Compose files, in addition to those in the labels of the containers.
         """

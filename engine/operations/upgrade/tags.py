@@ -34,7 +34,7 @@ class Asked(NamedTuple):
 
 
 class TagChecks:
-    """Asks the registries, and keeps each project's record of its tags."""
+    """Asks registries for the current digests of a project's image tags, and records when each was first seen."""
 
     def __init__(self, store: StateStore, registries: RegistryQueries, enforcer: PolicyEnforcer) -> None:
         self._store = store
@@ -50,7 +50,10 @@ class TagChecks:
         credentials: Mapping[str, Credentials],
         cause: Cause,
     ) -> Asked:
-        """Ask about some names of images in a request, and record the digests."""
+        """Ask the registries for the current digests of the image names in `names`, and record them for the project.
+
+        `running_digests` are the digests of the images that the project runs now.
+        """
         store = self._store
         references = {name: parse(name).with_default_tag() for name in names}
         results: dict[str, str | Problem] = {}

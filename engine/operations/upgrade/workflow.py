@@ -1,7 +1,7 @@
-"""Carries upgrades through their states: stop and save, start, check, and then keep or roll back.
+"""Performs upgrades: it stops services, takes a snapshot, starts and checks the new version, then keeps or reverts it.
 
-The client runs the commands of Compose (sessions.py). An upgrade is never resumed: if the client or the engine ends
-too early, it has failed. A rollback is resumed until it has ended (rollback_workflow.py).
+The client runs the commands of Compose (sessions.py). An upgrade is never resumed: if the client or the engine ends too
+early, the upgrade has failed. A rollback is resumed until it has ended (rollback_workflow.py).
 """
 
 from __future__ import annotations
@@ -65,7 +65,11 @@ _TERMS = SnapshotTerms(keep_for_ns=0, has_any_size=True)
 
 
 class UpgradeWorkflow:
-    """Performs the upgrades and the rollbacks that the log has, and notices when a broken project works again."""
+    """A background task that performs the upgrades and rollbacks that are requested in the event log.
+
+    It also watches each project that a failed upgrade or rollback has left broken, and clears the error when the
+    project works again.
+    """
 
     def __init__(
         self,
@@ -86,7 +90,7 @@ class UpgradeWorkflow:
         self.cancel_scope = trio.CancelScope()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """End what an earlier engine has left open, then follow the log from `after`."""
+        """Handle upgrades and rollbacks that a restart has interrupted, then with those after log position `after`."""
         store = self._store
         self._started_at = store.clock.now_ns()
         with self.cancel_scope:

@@ -76,23 +76,29 @@ class VolumeOperations:
         return self._store.views.volumes.find(name)
 
     async def find_in_plugins(self, name: str) -> VolumeState | None:
-        """Return a volume that a plugin has and the log has not."""
+        """Ask the volume plugins for a volume that the engine has no record of. Return None if no plugin has it."""
         volume, _ = await self._plugins.find(name)
         return volume
 
     async def list_in_plugins(self) -> tuple[list[VolumeState], list[str]]:
-        """Return all volumes that only plugins have, and a warning for each plugin that failed."""
+        """Return the volumes that exist in plugins but that the engine has no record of.
+
+        Also return a warning for each plugin that has failed to answer.
+        """
         return await self._plugins.list_all()
 
     async def adopt(self, name: str, cause: Cause) -> None:
-        """Record a volume that only a plugin has, if there is one of this name."""
+        """Record a volume in the event log if a plugin has one of this name that the engine does not know yet."""
         await self._plugins.adopt(name, cause)
 
     async def plugin_details(self, state: VolumeState) -> dict[str, object]:
         return await self._plugins.details(state)
 
     def select(self, filters: Filters, of_plugins: Iterable[VolumeState]) -> list[VolumeState]:
-        """Return the volumes that match the filters, among those in the log and the given ones."""
+        """Return the volumes that match the filters.
+
+        `of_plugins` has further candidates: volumes that exist in plugins, but that the engine has no record of.
+        """
         filters.validate(LIST_FILTERS)
         dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
         return [
@@ -106,7 +112,7 @@ class VolumeOperations:
         ]
 
     def decrypted(self, state: VolumeState) -> VolumeState:
-        """Return the volume with its secret options, unless their key is lost."""
+        """Return the volume with its secret options decrypted. If their key is lost, they stay hidden."""
         return state.opened(self._store.vault.decrypt_if_possible)
 
     async def create(
@@ -219,10 +225,14 @@ class VolumeOperations:
         raise DriverError("remove volume", f"remove {state.name}: still in progress")
 
     async def prune(self, filters: Filters, cause: Cause, *, include_named: bool) -> tuple[list[str], int]:
-        """Remove the unused local volumes that have no options and match the label filters.
+        """Remove the unused local volumes that match the label filters.
+
+        Named volumes are removed only with `include_named`, and volumes with driver options stay. Neither restriction
+        applies to the volumes that the filter `protected` names.
 
         Returns:
-            The names of the removed volumes, and the bytes in those that undo does not keep.
+            The names of the removed volumes, and the bytes freed. Volumes that are kept for `docker undo` are not
+            counted.
         """
         with single_prune(self._prune_lock):
             dry_run = is_dry_run(filters)

@@ -1,4 +1,4 @@
-"""The data of a whole Compose project: its snapshots, and one tar archive of them (docs/reference/snapshots.md).
+"""Exports and imports the snapshots of a whole Compose project as one tar archive (docs/reference/snapshots.md).
 
 The archive has `project.json`, the directories `volumes/NAME` and `folders/NUMBER`, and last the empty file `end`. Tar
 has no other way to tell a complete archive from one that was cut off between two files.
@@ -35,7 +35,11 @@ _TREES_MAX = 1000
 
 
 class Tree(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A volume or a folder in an archive. `labels` and `limit` are those of `SnapshotSpec`."""
+    """The entry for one volume or folder in the index of a project's archive.
+
+    `source` is the volume's name or the folder's path. `labels` are the volume's labels, and `limit` is its `size`
+    option, or "".
+    """
 
     source: str
     labels: Mapping[str, str] = {}
@@ -43,7 +47,11 @@ class Tree(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """`project.json`. `images` are those of `ProjectData`, and `trees` are by their directories in the archive."""
+    """The content of `project.json`, the first file in a project's archive.
+
+    `images` has the image of each service. `trees` maps each directory of the archive, such as `volumes/shop_db`, to
+    the volume or folder that it holds.
+    """
 
     version: Literal[1]
     project: str
@@ -59,7 +67,7 @@ class ProjectArchives:
         self._snapshots = snapshots
 
     async def export(self, project: str, name: str) -> AsyncGenerator[bytes, None]:
-        """Yield the archive of the snapshots that were taken of a whole project with this name."""
+        """Yield a tar archive of the snapshot `name`, which must have been taken of the whole project (`--project`)."""
         view = self._store.views.snapshots
         records = filter(None, (state.spec.project for state in view.matching(f"@{name}")))
         if (data := next((record for record in records if record.name == project), None)) is None:
@@ -92,8 +100,9 @@ class ProjectArchives:
         """Import a project's archive: create its volumes, and fill its folders, which must be empty or missing.
 
         Args:
-            project: The project that the archive must be of.
-            places: The new path for the path of each folder in the archive, or "" to leave it or a volume out.
+            project: The project's name. The archive of another project is refused.
+            places: Maps the original path of each folder in the archive to its path on this host. A folder or volume
+                that is mapped to "" is skipped.
             others: The volumes that may be created although their names do not begin with the project's.
             archive: The chunks of the archive.
             cause: The cause to record with the events.

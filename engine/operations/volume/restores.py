@@ -29,11 +29,11 @@ class Restore(Protocol):
     """
 
     async def prepare(self, progress: Progress, cause: Cause) -> Sizes:
-        """Do what is possible while containers still use the data."""
+        """Do the part of a restore's preparation that is safe while containers run, such as copying the snapshot."""
         ...
 
     async def save(self, progress: Progress) -> Sizes:
-        """Save the data that would otherwise be lost. Its containers have stopped."""
+        """Save the current files that the restore would overwrite. It is called after their containers have stopped."""
         ...
 
 
@@ -60,15 +60,19 @@ class SwapRestore:
         return {}
 
     def commands(self, now_ns: int) -> Sequence[Command]:
-        """Return the commands that must precede the swaps in their transaction."""
+        """Return the commands that create the volumes which are to be restored but no longer exist.
+
+        They must come first in the transaction that requests the restore.
+        """
         return [volume_for(source, now_ns) for source in self.sources if source.volume not in self.existing]
 
 
 @dataclass
 class InPlaceRestore:
-    """Prepares a restore in place: it saves the present files of the folders and volumes.
+    """Prepares a restore that overwrites files in place: it first saves the current files of the folders and volumes.
 
-    No container may start on them meanwhile. The reactor later overwrites each from its snapshot.
+    No container may start on these folders and volumes meanwhile. The snapshot reactor later overwrites each of them
+    from its snapshot.
     """
 
     reactor: SnapshotReactor

@@ -1,7 +1,8 @@
-"""Encrypts the secret options of new volumes before their commands are executed.
+"""Encrypts the secret options of new volumes, such as passwords, before the volumes are recorded in the event log.
 
-Each such volume has a key of its own, which is erased with it (reactors/key_erasure.py). The key's owner is
-random, because a volume's name can be used again before that has happened.
+Each such volume has a key of its own, which is erased after the volume's removal (reactors/key_erasure.py). The key is
+stored under a random id, not under the volume's name, because a new volume can take the name before the old key is
+erased.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Creates, restores, clones, exports, imports and removes snapshots of volumes and folders.
 
-A request has the reactor make the copy in the request's own task, so a client that disconnects cancels it. Swaps,
-removals and the clean-up after a failure follow the log (reactors/volume/snapshots.py).
+Files are copied in the task of the request, so a client that disconnects cancels the copy. The later steps are driven
+by the event log, and so survive a crash: putting restored files in place, deleting snapshots, and cleaning up after a
+failure (reactors/volume/snapshots.py).
 """
 
 from __future__ import annotations
@@ -80,15 +81,15 @@ _Snapshot = TypeVar("_Snapshot", SnapshotState, CreateSnapshot)
 
 
 class SnapshotTerms(NamedTuple):
-    """The terms of snapshots that are taken for an upgrade, a project or a restore.
+    """Options for snapshots that are taken for an upgrade, of a whole project, or before a restore.
 
     Attributes:
-        keep_for_ns: See `SnapshotSpec`.
-        project: See `SnapshotSpec`.
-        left_out: `SnapshotSpec.left_out` for each folder that has any, by its path.
-        has_any_size: See `SnapshotSpec`.
+        keep_for_ns: How long the engine keeps the snapshot, unless an upgrade needs it. None if it does not expire.
+        project: The Compose project, if the snapshots are taken of a project as a whole.
+        left_out: For the path of a folder, the paths inside it that the snapshot excludes, such as `/media`.
+        has_any_size: The size limit `folder-snapshot-limit` does not apply.
         discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
-        during_pause: What else is saved at the moment of the snapshot.
+        during_pause: An action to run while the writing containers are paused, such as a backup's copy of single files.
         commands: Returns more commands for the transaction that completes the copy.
     """
 
@@ -128,7 +129,10 @@ class SnapshotOperations:
         self._processes = processes
 
     def listed(self, names: Collection[str]) -> list[SnapshotState]:
-        """Return the snapshots of these volumes and folders, and of those of these containers; without names, all."""
+        """Return the snapshots that belong to `names`, or all snapshots if `names` is empty.
+
+        A name can be a volume, a folder or a container. A container stands for the volumes and folders that it mounts.
+        """
         views = self._store.views
         volumes = {resolved(parse_data(name), views).name for name in names}
         for name in names:
@@ -251,16 +255,16 @@ class SnapshotOperations:
         stop_users: Callable[[], Awaitable[None]] | None = None,
         terms: SnapshotTerms = _MANUAL,
     ) -> dict[VolumeName, str]:
-        """Put volumes and folders back to snapshots, all or none. A volume that does not exist is created.
+        """Restore volumes and folders from snapshots, all or none. A volume that does not exist is created.
 
         Args:
             snapshots: The snapshots to restore, at most one for each volume.
             progress: Receives the progress of the copy.
             cause: The cause to record with the events.
-            keep_as: The name of the snapshots that get the replaced data. By default it has the time.
+            keep_as: The name of the new snapshots that save the replaced data; by default `before-restore-TIME`.
             may_pause: Pause the containers that only mount a folder above a restored one, instead of refusing.
             stop_users: Stops the volumes' containers after the copy. Without it, none of them may be running.
-            terms: The terms of the snapshots that get the replaced data.
+            terms: The options for those new snapshots.
 
         Returns:
             For each volume whose former data was saved, the reference of that snapshot.
@@ -347,7 +351,10 @@ class SnapshotOperations:
         return existing
 
     async def rehearse(self, snapshots: Iterable[SnapshotState]) -> None:
-        """Raise Rejected if a file system would refuse a part of the restore of these snapshots."""
+        """Check in advance that these snapshots can be restored, and raise Rejected if not.
+
+        For example, a folder's file system may not support the owners or modes of the saved files.
+        """
         for snapshot in snapshots:
             with _refusing_restore(snapshot):
                 if isinstance(snapshot.data, Volume):
@@ -365,13 +372,16 @@ class SnapshotOperations:
                 raise Rejected(Reason.CONFLICT, f"{problem}; {remedy}")
 
     async def shares_among(self, data: Iterable[Data]) -> list[str]:
-        """Return a sentence, without a full stop, for each volume or folder on a network or FUSE file system."""
+        """Return an error text for each of these volumes and folders that is on a network or FUSE file system.
+
+        The text says that a restore does not overwrite files there. It has no full stop, so that callers can extend it.
+        """
         found = [(item, await self._files.remote_type(item)) for item in dict.fromkeys(data)]
         problem = "and a restore does not overwrite files on a network or FUSE file system"
         return [f"{item.name} is on {kind}, {problem}" for item, kind in found if kind]
 
     async def restore_warnings(self, snapshots: Iterable[SnapshotState]) -> list[str]:
-        """Return what a restore of these snapshots may not bring back."""
+        """Return warnings about anything that a restore of these snapshots may fail to bring back."""
         warnings = []
         for snapshot in snapshots:
             with _refusing_restore(snapshot):
@@ -379,7 +389,10 @@ class SnapshotOperations:
         return warnings
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
-        """Take a restore back, given the snapshots that got the replaced data. Idempotent."""
+        """Revert a restore, so that the volumes and folders have their previous data again. Idempotent.
+
+        `references` names the snapshots in which the restore has saved that data.
+        """
         store = self._store
         await self._wait_while(references, (SnapshotStatus.SWAPPING,))
         former = list(map(store.views.snapshots.find, references))
@@ -434,9 +447,10 @@ class SnapshotOperations:
             await self._wait_for_swaps([reference])
 
     async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes, None]:
-        """Yield a tar archive, with each snapshot as the directory that its key names, and then the entry `last`.
+        """Yield a tar archive of snapshots. Each key of `snapshots` names that snapshot's directory in the archive.
 
-        If a snapshot was removed meanwhile, files may be missing, so an error takes the place of the archive's end.
+        `last` is an encoded tar entry to append after them. If a snapshot is removed during the export, files may be
+        missing, so this raises Rejected instead of completing the archive.
         """
         ids = {name: snapshot.spec.snapshot_id for name, snapshot in snapshots.items()}
         async with aclosing(self._files.archive(ids)) as chunks:
@@ -446,7 +460,10 @@ class SnapshotOperations:
         yield last + bytes(2 * tarfile.BLOCKSIZE)
 
     async def import_archive(self, reference: str, archive: AsyncIterator[bytes], cause: Cause) -> str:
-        """Make the snapshot `VOLUME[@NAME]` from a tar archive, and return its reference. No volume is needed."""
+        """Create the snapshot `VOLUME[@NAME]` from a tar archive, and return its reference.
+
+        The volume need not exist.
+        """
         store = self._store
         volume, _, name = reference.partition("@")
         check_snapshot_name(volume)
@@ -480,11 +497,17 @@ class SnapshotOperations:
         await self.unpack({".": self._request(f"{source.name}@{name}", source, source, terms)}, archive(), cause)
 
     async def make_folder(self, path: str) -> Folder:
-        """Return an empty folder that can have snapshots. A missing one is created."""
+        """Return the host folder at `path` as the target of an import.
+
+        It is created if missing, and refused unless empty.
+        """
         return await self._reactor.make_folder(path)
 
     async def require_disks(self) -> None:
-        """Raise MissingDiskError if the disk of the snapshots is missing. Their removal would leave the files."""
+        """Raise MissingDiskError if the disk that stores the snapshots is missing.
+
+        A snapshot must not be removed then, because its files would stay on that disk.
+        """
         await self._reactor.require_disks([])
 
     async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause, *first: Command) -> None:

@@ -1,4 +1,7 @@
-"""Checks and probes of the host. Each returns the current conditions of its kind (docs/reference/monitoring.md)."""
+"""Functions that each look for one kind of problem of the engine or its host, such as a full disk.
+
+Each returns the problems that it finds as `Condition` objects (docs/reference/monitoring.md).
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,15 @@ _NAMES_MAX = 5
 
 
 def is_near_expiry(starts_at: int, expires_at: int, now: int) -> bool:
-    """Whether a certificate should have been replaced by now. All times are in ns."""
+    """Return whether a certificate has less than 14 days, and less than a fifth of its lifetime, left.
+
+    All times are in ns.
+    """
     return expires_at - now < min(EXPIRES_SOON_NS, (expires_at - starts_at) // 5)
 
 
 def listed(names: Collection[str]) -> str:
-    """Return the first few names, and how many more there are."""
+    """Return the first few names in sorted order as one text, which also says how many more there are."""
     return abridged(sorted(names), _NAMES_MAX)
 
 
@@ -56,7 +62,7 @@ def damage(store: StateStore, data_root: str, log_damage: Callable[[], str]) -> 
 
 
 def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
-    """Report the differences in the host's network that the engine could not repair."""
+    """Report where the host's network setup differs from what the engine expects, and could not be repaired."""
     for outcome in unrepaired():
         difference = outcome.difference
         reason = (outcome.error or "").partition("\n")[0].rstrip(".")
@@ -95,7 +101,10 @@ def lost_keys(store: StateStore) -> Iterator[Condition]:
 
 
 def stuck_steps(store: StateStore) -> Iterator[Condition]:
-    """Report the steps that have failed for a minute. One condition names all, because they often have one cause."""
+    """Report background work that has kept failing for a minute, and that the engine is still retrying.
+
+    One condition names all such work, because the failures often have one cause.
+    """
     if errors := dict(store.stuck_steps.values()):
         cause = f"the work on {listed(errors)} is stuck: {errors[min(errors)]}"
         remedy = "Remove the cause, and the work is completed within 30 seconds. The engine's log has each error."
@@ -120,7 +129,10 @@ def dropped_output(views: Views, runtime: Runtime, exec_root: str) -> Iterator[C
 
 
 def certificates(store: StateStore, validities: Callable[[], Mapping[str, tuple[int, int]]]) -> Iterator[Condition]:
-    """Report certificates that expire soon. `validities` returns their start and end (ns) by file path."""
+    """Report certificates that have expired or expire soon.
+
+    `validities` returns the start and the end (ns) of each certificate's validity, by file path.
+    """
     now = store.clock.now_ns()
     for path, (starts_at, expires_at) in validities().items():
         if is_near_expiry(starts_at, expires_at, now):
@@ -195,7 +207,11 @@ async def forwarding(views: Views, host: Host, *, ip_forward: bool) -> list[Cond
 
 
 async def sockets(views: Views, host: Host, paths: Collection[str]) -> list[Condition]:
-    """Report a second daemon on one of the API's sockets, and containers that have mounted an earlier socket."""
+    """Report two problems of the API's unix sockets.
+
+    One is that another daemon, such as dockerd, listens at the same path. The other is that a container has
+    bind-mounted a socket file that was since deleted and created again, so it cannot reach the engine.
+    """
     conditions = []
     for path in paths:
         if await host.listeners_at(path) > 1:

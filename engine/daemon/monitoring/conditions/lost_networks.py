@@ -1,4 +1,7 @@
-"""The warning `shared_network`: a running container has lost a link or an address, and only seems to be well."""
+"""Finds running containers that have lost a network namespace, an interface or a published address.
+
+Such a container still looks healthy, so it is reported with the warning `shared_network`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from engine.projections.views import Views
 
 
 def lost_shared_networks(views: Views) -> Iterator[Condition]:
-    """Report the running containers whose shared network has ended with its owner's run."""
+    """Report the running containers that use `--network container:NAME`, and lost their network when NAME stopped."""
     for state in views.containers:
         if not (state.network_lost_at and state.alive and state.shared_network) or state.stop is not None:
             continue
@@ -31,9 +34,10 @@ def lost_shared_networks(views: Views) -> Iterator[Condition]:
 
 
 async def lost_links(views: Views, sandboxes: Sandboxes) -> list[Condition]:
-    """Report the running containers whose link the kernel has deleted together with its parent interface.
+    """Report the running containers that have lost a network interface, such as a macvlan one.
 
-    Links are counted by their kind, because a container may change their names and addresses.
+    The kernel deletes such an interface together with its parent interface on the host. This counts a container's
+    interfaces by their type, because the container may change their names and addresses.
     """
     conditions = []
     for state in [state for state in views.containers if state.pid and not state.disconnecting]:
@@ -50,7 +54,7 @@ async def lost_links(views: Views, sandboxes: Sandboxes) -> list[Condition]:
 
 
 async def lost_addresses(views: Views, networks: NetworkReader) -> list[Condition]:
-    """Report the running containers with a port that is published on an address which has left the host."""
+    """Report the running containers that publish a port on an IP address that the host no longer has."""
     published = [(state, addresses) for state in views.containers if (addresses := _published_addresses(state))]
     interfaces = await networks.interfaces(addressed_only=True) if published else ()
     present = {address for interface in interfaces for address in interface.addresses}

@@ -1,4 +1,4 @@
-"""Keeps the list of conditions, and records its changes in the log.
+"""Keeps the list of conditions (current problems, such as a full disk), and records its changes in the event log.
 
 The list is in memory, because it must be available when the log cannot be written. To add a condition, write a check
 that returns it while it holds (checks.py), decide whether it `stops_containers`, and add a row to
@@ -34,7 +34,11 @@ Probe = Callable[[], Awaitable[Iterable[Condition]]]
 
 
 class ConditionMonitor:
-    """Combines checks and probes into one list."""
+    """Keeps the list of the engine's current problems, which are called conditions.
+
+    They come from checks and probes. A check reads only memory, and runs whenever the list is requested. A probe
+    queries the host, and is repeated in the background.
+    """
 
     def __init__(self, store: StateStore, checks: Sequence[Check], probes: Mapping[str, Probe]) -> None:
         self._store = store

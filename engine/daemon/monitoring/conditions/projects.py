@@ -1,4 +1,4 @@
-"""The conditions of upgrades and backups, of failed restores, and of containers that keep failing."""
+"""Reports problems with upgrades, backups and snapshot restores, and containers that keep failing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from engine.projections.views import Views
 
 
 def upgrades(views: Views) -> Iterator[Condition]:
-    """Report each project that an upgrade has left broken, or whose last run was not a complete success."""
+    """Report each project that an upgrade has left broken, or whose last `docker upgrade` ended with a warning."""
     for state in views.upgrades:
         more = f"`docker why {state.project}` has the details."
         if state.breakage is not None:
@@ -35,7 +35,10 @@ def upgrades(views: Views) -> Iterator[Condition]:
 
 
 def backups(store: StateStore) -> Iterator[Condition]:
-    """Report each project whose last backup has failed, or that has containers and has gone too long without one."""
+    """Report each Compose project whose last backup has failed, or whose next backup is overdue.
+
+    An overdue backup is not reported for a project without containers.
+    """
     now_ns = store.clock.now_ns()
     for state in store.views.backups:
         project = state.project

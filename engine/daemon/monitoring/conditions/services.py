@@ -14,10 +14,10 @@ CONDITIONS_MAX = 20
 
 
 class ServiceCheck:
-    """Reports the services that lack replicas or have a paused update.
+    """Reports the swarm services that lack replicas or have a paused update.
 
-    It remembers since when each slot has had no working task. The tasks themselves cannot tell, because a failing slot
-    gets one new task after another.
+    For each replica (slot), it remembers how long there has been no working task. The tasks do not show that, because a
+    failing replica gets one new task after another.
     """
 
     def __init__(self, swarm: SwarmReactor) -> None:

@@ -1,4 +1,7 @@
-"""The conditions of a swarm. Every node reports its own, and a manager also those of the other nodes and of tasks."""
+"""Reports problems of a swarm, such as unreachable managers or a certificate that expires soon.
+
+Every node reports its own problems. A manager also reports those of the other nodes and of tasks.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _GUIDE = "See docs/guides/swarm-in-trouble.md."
 
 
 def swarm_conditions(store: StateStore, swarm: SwarmReactor) -> Iterator[Condition]:
-    """Yield the conditions of the swarm; none on a node that is in no swarm."""
+    """Yield the swarm's current problems, as far as this node knows them. Yields nothing outside a swarm."""
     status = swarm.status
     now = store.clock.now_ns()
     if not status.node_id:

@@ -1,7 +1,7 @@
 """Sends the messages of `/events` to a URL or a file: in order, in batches, and at least once.
 
-A webhook is the reader of a named cursor. The cursor moves after the receiver has answered, so neither its outage nor a
-crash of the engine loses a message.
+Each webhook has a cursor in the event log, which marks the last message that was delivered. The cursor advances only
+after the receiver has accepted a batch. So no message is lost if the receiver is down or the engine crashes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ BATCH_S = 0.5
 
 
 async def subscribe(store: StateStore, hook: Webhook) -> None:
-    """Create the cursor of a new webhook, so that it begins with the next message.
+    """Store the starting position (cursor) of a new webhook, so that it gets only the messages from now on.
+
+    A webhook that already has a cursor keeps it.
 
     Raises:
         DriverError: The log cannot be written.
@@ -38,7 +40,7 @@ async def subscribe(store: StateStore, hook: Webhook) -> None:
 
 
 async def deliver(store: StateStore, receiver: Receiver) -> None:
-    """Send messages until cancelled."""
+    """Send the messages of `/events` that match a webhook's filters to its receiver, in batches, until cancelled."""
     hook = receiver.hook
     await subscribe(store, hook)
     after = store.log.state(CURSOR, OF_WEBHOOK + hook.name).after

@@ -1,4 +1,4 @@
-"""The request bodies with which services of notifications take a plain text. Pure.
+"""Builds the HTTP requests that send a plain text to notification services, such as ntfy or Slack. Does no I/O.
 
 Sources: docs.ntfy.sh/publish, gotify.net/api-docs, Slack's "Formatting text for app surfaces", Discord's "Execute
 Webhook", and `sendMessage` in Telegram's Bot API.
@@ -23,14 +23,17 @@ _CUT = " [cut]"
 
 
 class Text(NamedTuple):
-    """A message for a person. An urgent one says that something is to be done."""
+    """A notification for a person. `is_urgent` means that the person needs to act."""
 
     lines: tuple[str, ...]
     is_urgent: bool = False
 
 
 def request_for(text: Text, text_format: TextFormat, url: str) -> tuple[bytes, dict[str, str]]:
-    """Return the body and the headers that show a text as it is, without markup or mentions."""
+    """Return the body and the headers of the request that sends `text` to a notification service, such as Slack.
+
+    The text is escaped so that the service interprets neither markup nor mentions such as `@everyone`.
+    """
     document: dict[str, object]
     match text_format:
         case TextFormat.NTFY:

@@ -29,7 +29,8 @@ class Receiver:
     Error messages never quote the URL or the headers, because those may contain tokens.
 
     Args:
-        problem: Why deliveries were failing according to the previous engine's condition; "" if they were not.
+        problem: The delivery problem that was reported for this webhook before the engine restarted, or "". It stays
+            reported until a delivery succeeds.
     """
 
     def __init__(self, hook: Webhook, problem: str = "") -> None:
@@ -49,7 +50,10 @@ class Receiver:
         await self._note(self.ask(client, batch), refusals=frozenset())
 
     async def send_text(self, client: httpx.AsyncClient, text: Text) -> None:
-        """Send a text. Raises DriverError if it is to be sent again."""
+        """Send a notification. Raises DriverError if the delivery has failed and should be retried.
+
+        If the receiver rejects the text itself (status 400, 413 or 422), the text is dropped without an error.
+        """
         await self._note(self.ask(client, text), refusals=_REFUSALS)
 
     async def ask(self, client: httpx.AsyncClient, content: Text | Sequence[object]) -> Answer:

@@ -1,6 +1,7 @@
-"""Sends texts for people to a webhook: the outcomes of upgrades, and lasting conditions. In order, at least once.
+"""Sends notifications for people to a webhook, in order and at least once.
 
-The texts are derived from the messages of `/events`. As for any webhook, a named cursor records what was delivered.
+They report the outcomes of upgrades, and problems (conditions) that have lasted for a minute. The texts are derived
+from the messages of `/events`. As for any webhook, a cursor in the event log records what was delivered.
 """
 
 from __future__ import annotations
@@ -37,10 +38,10 @@ _OF_UPGRADES = "upgrade"
 
 
 class TextDelivery:
-    """Sends the texts of one webhook.
+    """Sends human-readable notifications, such as the outcome of an upgrade, to one webhook.
 
     Args:
-        host_name: It begins each text, because several hosts may write to one person.
+        host_name: The name with which each text begins, because several hosts may write to one person.
     """
 
     def __init__(self, store: StateStore, receiver: Receiver, explainer: Explainer | None, host_name: str) -> None:
