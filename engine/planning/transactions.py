@@ -121,7 +121,8 @@ def add_gateway(
 ) -> tuple[Command, ...]:
     """Return the commands that connect a starting container to the gateway network, and publish its ports there.
 
-    The gateway network is a bridge that gives containers on overlay networks a route to the outside.
+    The gateway network is the bridge `docker_gwbridge`. Here it gives the container a route to the outside, because the
+    network of its plugin has none.
     """
     config = EndpointConfig(gw_priority=-1)
     attachment = NetworkAttachment(name=network.settings.name, network_id=network.network_id, config=config)
@@ -211,8 +212,8 @@ def ports_on(
 ) -> tuple[Command, ...]:
     """Return the commands that move the published ports of a running container to another of its networks.
 
-    That network's options may bind ports to other host addresses. If they do not, nothing is returned, so the ports
-    keep their numbers.
+    That network's options may bind ports to other host addresses, or change whether they are routed without NAT. If
+    neither changes, nothing is returned, so the ports keep their numbers.
     """
     reserve = _reserve_ports(state, [(NetworkAttachment(name=""), network)], ephemeral)
     required = [(request.host_ip, request.routed) for request in reserve.requests]

@@ -23,7 +23,7 @@ _INHERITED_OPTIONS = ("egress", "timeout", "userns")
 def with_confinement_of_service(
     host: HostConfig, config: ContainerConfig, find_container: Callable[[str], ContainerState]
 ) -> HostConfig:
-    """Add the security options of a Compose service to the host configuration of its hook's container.
+    """Copy a Compose service's security options `egress`, `timeout` and `userns` to the container of its hook.
 
     An option that the hook sets itself is kept. For a container that is not a hook, `host` is returned unchanged.
 

@@ -130,8 +130,8 @@ class NetworkPlanner:
     def address_space(self, name: str = "") -> subnets.AddressSpace:
         """Return the address pools for a new network called `name`, and the subnets that it should not get.
 
-        Those include the subnets of removed networks that `docker undo` could restore, except for a removed network of
-        the same name.
+        Those include the subnets of removed networks that `docker undo` can restore only with their old subnets, except
+        for a removed network of the same name.
         """
         avoided = occupied_subnets(settings for settings in self._kept if settings.name != name)
         return subnets.AddressSpace(

@@ -19,8 +19,8 @@ NAME_LENGTH_MAX = 255
 def presentable(description: NodeDescription) -> NodeDescription:
     """Sanitize the description that a node has sent of itself.
 
-    Numbers are capped at 64 bits, so that clients can parse them. Texts are shortened and made printable, so that a
-    hostname with a line break cannot fake rows in `docker node ls`.
+    Numbers are capped at 64 bits, so that clients can parse them. The hostname and the engine version are shortened and
+    made printable, so that a line break in them cannot fake rows in `docker node ls`.
     """
     return replace(
         description,

@@ -1,4 +1,4 @@
-"""Predicts which volumes `docker undo` could not restore after a removal, for lack of disk space. Pure."""
+"""Predicts which volumes `docker undo` could not restore after a removal. Pure."""
 
 from __future__ import annotations
 

@@ -98,8 +98,9 @@ def volume_histories(kept: Iterable[KeptState], chosen: Iterable[KeptState]) -> 
 def select(removals: Sequence[Removal], choice: Choice, actor: str) -> Removal:
     """Return the removed objects that the argument of `docker undo` (`choice`) refers to.
 
-    Without an argument, that is the last removal by the same user. An id selects a whole removal. A name selects the
-    matching objects from the newest removal that has any.
+    Without an argument, that is the last removal by the same user. The id of a removal selects all its objects. The
+    name or id of an object, or the name of a Compose project, selects the matching objects from the newest removal that
+    has any.
 
     Raises:
         Rejected: NOT_FOUND if nothing matches, INVALID for an ambiguous name or id.

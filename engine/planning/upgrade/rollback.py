@@ -57,7 +57,7 @@ def after_failure(rollback: Rollback, state: UpgradeState, failure: Failure) -> 
     The new versions of the failed services are blamed. If none of those services changed, all new versions are blamed.
 
     Sometimes the blame is uncertain: the upgrade was interrupted, or the failed services were untouched or already
-    broken. A version is then only marked as suspected the first time, and is skipped after the second time.
+    broken. A version is then only marked as suspected the first time, and is skipped after the second time in a row.
     """
     upgrade = state.open
     assert upgrade is not None

@@ -85,8 +85,9 @@ def _may_return(draft: Draft, task: TaskState) -> bool:
 def settle_evictions(draft: Draft) -> None:
     """Confirm or cancel the shutdown of tasks whose node seemed to be lost.
 
-    Such a shutdown is provisional at first, because the task may still be running. It is cancelled if the node comes
-    back before the task's replacement is assigned to a node. The replacement is then removed.
+    Such a shutdown is provisional at first if the task was running, is not part of a job, and has no cluster volume. It
+    is cancelled if the node comes back before the task's replacement is assigned to a node. The replacement is then
+    removed.
 
     The shutdown becomes final once the replacement is assigned. It also becomes final if the node is back, but the task
     is outdated or no longer allowed there.
