@@ -169,7 +169,7 @@ class Engine:
             await recorder.end()
 
     async def until_booted(self) -> None:
-        """Wait, for a limited time, until restart policies have started their containers after the engine's start.
+        """Wait, for a limited time, until the containers that start together with the engine have been started.
 
         As with dockerd, a systemd unit that is ordered after the engine then finds these containers running.
         """

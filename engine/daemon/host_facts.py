@@ -28,7 +28,8 @@ INIT_NAMES = ("docker-init", "tini-static", "tini")
 def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> HostProfile:
     """Read what the engine needs to know about its host, such as its CPUs, cgroup version and seccomp profile.
 
-    The caller, bootstrap.py, then adds to `HostProfile.rules` what the volume and log drivers support.
+    The caller, bootstrap.py, then adds to `HostProfile.rules` the volume and log drivers, whether volumes can have
+    quotas, and the SELinux labels.
 
     Raises:
         ConfigError: The seccomp profile cannot be loaded.

@@ -35,7 +35,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
         remedy: What to do, as full sentences.
         since: When the problem was first noticed, in ns. The code that detects a problem leaves it 0.
         stops_containers: Whether no container can start meanwhile. A node of a swarm then gets no tasks.
-        revision: A number that changes when the problem gets a different cause. The condition is then raised again.
+        revision: If this number changes, the condition is raised again. It does not change by itself with `cause`.
     """
 
     kind: str

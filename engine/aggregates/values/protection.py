@@ -15,7 +15,7 @@ _OFF = frozenset({"false", "0", "no"})
 def is_protected(labels: Mapping[str, str] | None) -> bool:
     """Return whether the label `ishmael.keep` protects a container or a volume from removal.
 
-    Every value except `false`, `0` and `no` protects, so that a typing error loses no data.
+    Every value except `false`, `0` and `no` (in upper or lower case) protects, so that a typing error loses no data.
     """
     return (labels or {}).get(KEEP_LABEL, "false").lower() not in _OFF
 

@@ -133,9 +133,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         lines: The message. The first line has the result, and fits a phone's notification.
         details: Further sentences, which only the terminal and `docker why` show.
         warning: The `cause` of the warning to raise, which is a `Condition` of the kind `upgrade`; "" for no warning.
-        reasons: The `Omission.key` of each update that was skipped or refused. They prevent repeated notifications: a
-            later run that changes nothing sends one only if it has a warning with a new key. For a dry run, this field
-            holds the new digests instead.
+        reasons: The key of each `Omission` that the run reports, and `held` after a rollback. They prevent repeated
+            notifications: a later run that changes nothing sends one only if it has a warning with a new key. For a dry
+            run, this field holds the new digests instead.
         is_news: The message is to be sent to webhooks.
         is_urgent: The message says that something must be done.
         container_id: The container that has failed first, or "".

@@ -114,14 +114,15 @@ def with_owner(
 ) -> IdMap:
     """Return the mapping of an `idmap` bind, from the ids that processes see to those on disk.
 
-    The container's user is mapped to the owner of the files. No other id is mapped to the host's root, so that nobody
-    can create a setuid-root program or set file capabilities. For that reason the two ids are not simply swapped: if
-    the user were root, a process with the owner's id would then write files as root.
+    The container's user is mapped to the owner of the files. No other id writes files as the host's root or as the
+    container's root, so that nobody can create a setuid program or file capabilities of either. For that reason the two
+    ids are not simply swapped: if the user were root, a process with the owner's id would then write files as root.
 
     Args:
         id_map: The mapping of all other ids.
         owner: The uid and gid of the bind's source on disk.
-        user: The uid and gid in the container to which the owner's files appear to belong.
+        user: The uid and gid to which the owner's files appear to belong. Like `root`, they are given as the container
+            sees them or as the host does, depending on whose view the mapping describes.
         root: The uid and gid of the container's root.
         maps_root: Map the container's root to `NOBODY` on disk, like `root_squash` in NFS. That id is the same for all
             containers. Without this, root cannot create files in the bind, unless root is `user`.

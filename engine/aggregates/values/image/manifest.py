@@ -208,7 +208,8 @@ def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
 def index_entries(body: bytes) -> tuple[Mapping[str, object], ...]:
     """Parse the entries of an image index into OCI descriptors that can be sent to API clients.
 
-    Optional fields such as `annotations` are kept, unless one of an entry has a wrong type. Raises Rejected(INVALID).
+    Optional fields such as `annotations` are kept. If one has a wrong type, that entry loses all its optional fields.
+    Raises Rejected(INVALID).
     """
     return tuple(map(_well_typed_entry, _list(_json_object(body, "manifest"), "manifests")))
 

@@ -19,7 +19,7 @@ from engine.projections.views import Views
 
 
 def lost_shared_networks(views: Views) -> Iterator[Condition]:
-    """Report the running containers that use `--network container:NAME`, and lost their network when NAME stopped."""
+    """Report the running containers that lost a shared network (`--network container:`) when its owner stopped."""
     for state in views.containers:
         if not (state.network_lost_at and state.alive and state.shared_network) or state.stop is not None:
             continue
