@@ -42,7 +42,7 @@ def paths_of_volume(name: str) -> tuple[str, str, str]:
 
 
 def folders_of_kept(records: Sequence[KeptState]) -> list[str]:
-    """Return the folders of the data root that contain the files which these `docker undo` records would restore."""
+    """Return the data root's folders with the files of the containers and volumes in these `docker undo` records."""
     folders: list[str] = []
     if any(record.removed.container is not None for record in records):
         folders += CONTAINER_FOLDERS

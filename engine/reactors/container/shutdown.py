@@ -1,7 +1,8 @@
 """Stops all containers when the engine shuts down and cannot leave them running.
 
 That is the case if live-restore is off, if the host shuts down, or if the supervisor (the parent process of all
-containers) is replaced.
+containers) is replaced. The containers are also stopped before the engine removes its networks from the host, for
+example for a return to Docker.
 """
 
 from __future__ import annotations
@@ -96,10 +97,11 @@ async def _retry_while_full(request: Callable[[], Awaitable[bool]]) -> bool:
 async def request_shutdown_stop(
     store: StateStore, state: ContainerState, default_s: int, cause: Cause, after: tuple[str, ...] = ()
 ) -> bool:
-    """Request that a container stops because the engine shuts down.
+    """Request a stop after which, unlike after `docker stop`, the container's restart policy still applies.
 
-    Unlike after `docker stop`, the container's restart policy still applies at the next start of the engine. Return
-    False if the request is refused, for example because the container is not running.
+    The engine does this when it shuts down. If live-restore is off, it also does this at its start, for containers
+    that outlived the previous engine. Return False if the request is refused, for example because the container is not
+    running.
     """
     resumes = store.log.state(DAEMON, store.engine_id).is_replacing_supervisor and is_resumable(state)
     try:

@@ -114,9 +114,9 @@ async def request_stop(
 
     `default_timeout_s` applies if neither `options` nor the container has a stop timeout.
 
-    Set `shutdown` if the container is stopped because the engine shuts down. Its restart policy then still applies, and
-    `after` names the dependent containers that were stopped before it. With `resumes`, the next engine starts the
-    container even if it has no restart policy.
+    Set `shutdown` if the container is stopped because the engine shuts down, or because it outlived the previous engine
+    although live-restore is off. Its restart policy then still applies, and `after` names the dependent containers that
+    were stopped before it. With `resumes`, the next engine starts the container even if it has no restart policy.
 
     Raises:
         Rejected: The container is not running, or the signal is invalid.

@@ -1,7 +1,7 @@
 """Enforces the image policy, which says which images are allowed and who must have signed them.
 
 A pull verifies the image's signature, and records it with the image. Each later use of the image checks the recorded
-signatures against the current policy. Only a pull records signatures, so `docker tag` or `docker load` cannot make an
+signatures against the current policy. Only a pull adds new signatures, so `docker tag` or `docker load` cannot make an
 image look signed. See docs/guides/signed-images.md.
 """
 

@@ -120,7 +120,7 @@ class ImageReactor:
         self._uploads.limiters.resize(config.max_concurrent_uploads or UNLIMITED)
 
     async def recover(self) -> int:
-        """Mark the pulls, pushes, loads and commits that the previous engine left unfinished as failed.
+        """Mark the pulls, pushes, loads, imports and commits that the previous engine left unfinished as failed.
 
         Unused blobs and layers are then deleted, except those that a transfer had reserved for a retry. Unfinished
         image removals are completed later, by `run`.

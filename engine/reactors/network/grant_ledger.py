@@ -1,7 +1,7 @@
 """Records which resources network and IPAM plugins have allocated for the engine, so that none is leaked.
 
-Such a resource is called a grant. It is an address pool, an address, a network or an endpoint. The list of grants (the
-ledger, aggregates/network/grants.py) is in a node's event log or in the swarm's.
+Such a resource is called a grant. Examples are an address pool, an address, a network and an endpoint. The list of
+grants (the ledger, aggregates/network/grants.py) is in a node's event log or in the swarm's.
 
 A failed call to a plugin has one of three meanings. If the error is `retriable`, the request never reached the plugin.
 If the plugin refused, the request had no effect either. After any other error, and after a crash of the engine, it is
@@ -96,8 +96,8 @@ class GrantLedger:
         Use this for an address pool or an address, which is known only from the plugin's answer.
 
         Yields:
-            A function that the block calls with the received grant and the id of its pool. If the block raises Rejected
-            after that, the grant is recorded as withdrawn.
+            A function that the block calls with the received grant and, for a pool, the pool's id ("" for an address).
+            If the block raises Rejected after that, the grant is recorded as withdrawn.
         """
         async with self._ipam_lock(request), _delay_cancellation():
             await self._settle(network_id)
@@ -122,8 +122,8 @@ class GrantLedger:
         """Clean up after a request to a network's IPAM plugin that never got an answer, for example due to a crash.
 
         The plugin may or may not have allocated something. If the request was for a specific address, that address is
-        released unless it is in use. Otherwise a warning about a possible leak is logged. If no request is pending,
-        nothing happens.
+        released unless it is in use. For any other request, a warning about a possible leak is logged. If no request is
+        pending, nothing happens.
         """
         if (request := self.of(network_id).asked) is not None:
             async with self._ipam_lock(request):

@@ -142,7 +142,8 @@ class IpamRequests:
         """Request an IP address from the IPAM plugin, trying each pool in turn until the plugin grants one.
 
         Args:
-            owner: The id of the endpoint that gets the address; "" if it is for the network itself.
+            owner: The id of the endpoint that gets the address, or in a swarm that of the task, service or network
+                attachment; "" if the address is for the network itself.
             pools: The pools to try; at least one.
             requested: A valid address, or "" for any.
             options: Passed to the plugin.

@@ -44,7 +44,7 @@ def spec_of(state: NetworkState) -> NetworkSpec:
 
 
 def joins_of(state: ContainerState, networks: Networks) -> tuple[Join, ...]:
-    """Return a `Join` for each network of a running container, with its interface, routes and published ports."""
+    """Return a `Join`, with routes and published ports, for each network interface of a running container."""
     return joins(
         state.endpoints, state.networks, state.ports, networks, name=state.name, port_endpoint=state.port_endpoint
     )

@@ -1,7 +1,8 @@
 """Mounts volumes that have a device, such as an NFS share, while they are in use, and unmounts them afterwards.
 
-A volume is in use while a container with it is starting or running, or while `docker cp` accesses it through a stopped
-container. This module does not track what is mounted, because unmounting an unmounted volume does nothing.
+A volume is in use while a container with it is starting or running. It is also in use while `docker cp` accesses it
+through a stopped container, and while a new container's volumes are filled from its image. This module does not track
+what is mounted, because unmounting an unmounted volume does nothing.
 
 Source: moby daemon/volume/local/local.go (Mount, Unmount).
 """

@@ -144,7 +144,8 @@ class SnapshotReactor:
         """Fill the requested snapshots from their directories in a tar archive, and record them as created.
 
         Returns:
-            The paths of the files that were unpacked without their setuid bit, setgid bit or capabilities.
+            The paths of the first 100 files that were unpacked without their setuid bit, setgid bit or capabilities.
+            That happens only in snapshots of host folders.
         """
         ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
         folders = [name for name, request in requests.items() if request and isinstance(request.data, Folder)]

@@ -35,8 +35,8 @@ FULL_CHECK_S = 60.0
 class SizeLimits:
     """Kills containers that have outgrown their size limit.
 
-    Measuring is slow. So a container is measured again only when the disk's free space has shrunk by as much as the
-    container was still allowed to write.
+    Measuring is slow. So a container is measured again when the disk's free space has shrunk by more than the
+    container was still allowed to write, and otherwise only every `FULL_CHECK_S` seconds.
     """
 
     def __init__(

@@ -179,10 +179,10 @@ class DnsNames:
         return aliases
 
     async def serve_running(self, state: ContainerState, earlier: Sequence[Endpoint] = ()) -> None:
-        """Update the DNS service of a running container after its networks have changed.
+        """Bring the DNS service of a running container up to date with its current networks and settings.
 
-        `earlier` has its endpoints before the change. If it used the engine's resolver with those, it is still served,
-        because its programs may keep sending queries to that address.
+        After a connect or disconnect, `earlier` has its previous endpoints. If it used the engine's resolver with
+        those, it is still served, because its programs may keep sending queries to that address.
         """
         if not state.pid or not self.is_served(state, (*state.endpoints, *earlier)):
             return

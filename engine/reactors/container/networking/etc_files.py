@@ -48,7 +48,7 @@ class EtcFiles:
         self._legacy_links = legacy_links
 
     def folder(self, state: ContainerState) -> str:
-        """Return the host directory in which the engine stores a container's generated files and its log."""
+        """Return the container's own directory on the host, in which the engine stores its log and its checkpoints."""
         return self._folders.path(state.container_id)
 
     async def write(

@@ -1,8 +1,8 @@
 """Verifies the recorded layers of an image before they are reused in another image, pushed or saved.
 
-Up to version 0.4.0, a pull recorded a layer's blob without verifying it if that layer was already unpacked. So the log
-may pair a DiffID with a blob from a malicious image, and images that were built on that layer may have inherited the
-pair.
+Up to version 0.4.0, the engine recorded a layer's blob without verifying it if that layer was already unpacked. So the
+log may pair a DiffID with a blob from a malicious image. Other images that were built while that image was present may
+have the same false pair.
 """
 
 from __future__ import annotations
