@@ -28,7 +28,8 @@ class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         key: Identifies this restore: the backup that it reads, and the destinations that it writes to.
         folders: The host folders that were empty when the restore began to use them. Each path maps to an id that
             distinguishes the directory from a later one at the same path.
-        has_data: The volumes and folders in the backup have been imported.
+        has_data: The volumes and folders in the backup's snapshot have been imported. Its other files and folders are
+            restored afterwards.
     """
 
     key: str

@@ -385,7 +385,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     def held(self) -> Data | None:
         """The volume or folder on which this snapshot blocks container starts now, or None.
 
-        While a volume is being cloned, this is the original volume.
+        A clone blocks starts on the original volume during the last pass of the copy, and on the new one in the swap.
         """
         if self.status is S.HOLDING and not self.is_in_place:
             return parse_data(self.spec.source)

@@ -307,7 +307,7 @@ class RolledBack(Event, frozen=True, kw_only=True):
 
 
 class RollbackFailed(Event, frozen=True, kw_only=True):
-    """A rollback has failed, and the engine has finished bringing back the newer containers.
+    """A rollback has failed, and the engine has ended its attempt to bring back the newer containers.
 
     If the rollback was undoing an upgrade that was still in progress, that upgrade stays in place and is marked as
     failed.
@@ -439,10 +439,11 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     Attributes:
         count: The number of the last upgrade.
         open: The upgrade in progress, until it is kept or its rollback has ended.
-        kept: The upgrades that ended as kept, oldest first, including those that a user has rolled back since.
+        kept: The upgrades that ended as kept and have not been dropped, oldest first. This includes those that a user
+            has rolled back since.
         container_ids: The project's containers after the last upgrade or rollback.
-        unrestored: The number of the upgrade that a user last rolled back, if that rollback restored no data; otherwise
-            0.
+        unrestored: The number of the upgrade that a user last rolled back, if that rollback restored no data and no
+            upgrade was kept since; otherwise 0.
         data_restored_at: When the rollback in progress has exchanged the data, in ns; 0 before that.
         error: Why the last rollback has failed, or "".
         held_versions: The versions that were rolled back, and that `docker upgrade` therefore skips. Only the last

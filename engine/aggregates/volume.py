@@ -49,8 +49,8 @@ class ReleaseVolume(VolumeCommand, frozen=True, kw_only=True):
 
     Attributes:
         service: The container's Compose service, as `project/service`, or "".
-        protects: Whether the container had the label `ishmael.keep`. If so, its service now protects the volume from
-            removal. If not, any earlier protection by that service ends.
+        protects: Whether the container belonged to a Compose service and had the label `ishmael.keep`. If so, that
+            service now protects the volume from removal. If not, any earlier protection by that service ends.
     """
 
     container_id: ContainerID

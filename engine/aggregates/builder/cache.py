@@ -64,7 +64,7 @@ class ResultsDiscarded(Event, frozen=True, kw_only=True):
 
 
 class BuildCacheState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of the build cache: a count of the step results that have been deleted from it."""
+    """The state of the build cache: a count of the steps' file system snapshots that were deleted from it."""
 
     key: str
     discarded: int = 0

@@ -152,7 +152,10 @@ class KillOversized(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
-    """Restart a container if it is still unhealthy. It gets `signal` first, and SIGKILL at `deadline` (ns)."""
+    """Restart a container if it is still unhealthy, or has lost the network that it shared with another container.
+
+    It gets `signal` first, and SIGKILL at `deadline` (ns; 0 for never).
+    """
 
     run: int
     at: int
@@ -237,8 +240,8 @@ class ReportStopOverdue(ContainerCommand, frozen=True, kw_only=True):
 class RestartContainer(ContainerCommand, frozen=True, kw_only=True):
     """Stop a container if it is running, and then start it.
 
-    The container gets `signal` first, and SIGKILL at `deadline` (ns). `networks` is its complete list of networks, and
-    is set only if the ids of some networks were unknown until now.
+    The container gets `signal` first, and SIGKILL at `deadline` (ns; 0 for never). `networks` is its complete list of
+    networks, and is set only if the ids of some networks were unknown until now.
     """
 
     at: int
@@ -423,7 +426,7 @@ class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportUpdated(ContainerCommand, frozen=True, kw_only=True):
-    """Report that the kernel has applied new resource limits to the container.
+    """Report that the kernel has applied an update of the container's resource limits or egress allow-list.
 
     The report names the update by its sequence number, which `ContainerState.updates` counts.
     """
@@ -489,7 +492,7 @@ class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
-    """Report that the engine keeps a container's host ports open while the container stops or restarts.
+    """Report that the engine keeps a container's host ports open while it is stopping, stopped or restarting.
 
     Until `until` (ns), new TCP connections wait for the next container on the port instead of being refused.
     """

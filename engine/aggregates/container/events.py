@@ -148,7 +148,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
         shared_network: The network namespace that the container shares with another container, unless that is the
             host's namespace.
         name_servers: The DNS servers that the container got from the host's configuration. None if it has its own
-            servers, shares another container's network, or can reach no server. Also None in older logs.
+            servers, shares another container's network, or has no external network. Also None in older logs.
     """
 
     NAME: ClassVar[str] = "container.started"
@@ -540,7 +540,7 @@ class ContainerPortsMoved(Event, frozen=True, kw_only=True):
 
 
 class ContainerPortsHeld(Event, frozen=True, kw_only=True):
-    """The engine keeps a container's host ports open while the container stops or restarts.
+    """The engine keeps a container's host ports open while the container is stopping, stopped or restarting.
 
     New TCP connections wait for the next container on the port instead of being refused.
 

@@ -1,7 +1,7 @@
 """Records which unused blobs and layers the garbage collection has deleted from the image store.
 
 All these events are in one stream. It does not record what is in use: `used` computes that from images, containers and
-running transfers. Content that is deleted together with an image is recorded by `image.removed`.
+running or interrupted transfers. Content that is deleted together with an image is recorded by `image.removed`.
 """
 
 from __future__ import annotations

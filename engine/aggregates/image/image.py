@@ -120,7 +120,7 @@ class UntagImage(ImageCommand, frozen=True, kw_only=True):
 class NoteReplaced(ImageCommand, frozen=True, kw_only=True):
     """Record that a new build has taken over this image's tags, and has left it without a name.
 
-    Appends no event unless this image was itself made by a build.
+    Appends no event unless this image was first added by a build.
     """
 
     at: int

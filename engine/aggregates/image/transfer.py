@@ -66,7 +66,7 @@ class ReportTransferFailed(TransferCommand, frozen=True, kw_only=True):
 
 
 class ReleaseLease(TransferCommand, frozen=True, kw_only=True):
-    """Stop protecting the blobs and layers of an interrupted pull from garbage collection.
+    """Stop protecting the blobs and layers of an interrupted transfer, such as a pull, from garbage collection.
 
     `reason` is for users to read.
     """

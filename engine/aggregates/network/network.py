@@ -158,7 +158,7 @@ class ReportNetworkReady(NetworkCommand, frozen=True, kw_only=True):
 
 
 class ReportNetworkFailed(NetworkCommand, frozen=True, kw_only=True):
-    """Report that a network could not be created in the kernel. The network is removed again.
+    """Report that a network could not be created, in the kernel or by its plugins. The network is removed again.
 
     `fault` classifies the error, and is the value of an `ErrorKind`.
     """
@@ -520,7 +520,8 @@ def _vacated_by(state: NetworkState, roles: Iterable[str]) -> list[str]:
 def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address: str, prefix_length: int) -> Endpoint:
     """Return the endpoint with `address` as its IPv4 or IPv6 address, and with the matching gateway.
 
-    `pool` is the address pool that the address comes from. On an overlay network the endpoint gets no gateway.
+    `pool` is the address pool that the address comes from. On an overlay network the endpoint gets no gateway, and on
+    an internal network no IPv4 gateway.
     """
     gateway = default_gateway(pool) if settings.driver == BRIDGE.name else pool.gateway
     if settings.driver == OVERLAY.name:

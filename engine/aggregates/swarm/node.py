@@ -274,7 +274,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def warnings(self) -> str:
-        """The node's current problems as one text, each followed by advice on how to fix it."""
+        """The problems that the node last reported, as one text, each followed by advice on how to fix it."""
         return " ".join(f"{condition.cause}. {condition.remedy}" for condition in self.conditions)
 
     @property

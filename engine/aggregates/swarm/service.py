@@ -32,8 +32,8 @@ class UpdateProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The state of a rolling update or a rollback.
 
     Attributes:
-        slots: How many slots had to be updated at the start. A slot is the place of one replica, or of one node in a
-            global service.
+        slots: How many slots had to be updated at the start. A slot is the place of one replica, of one completion
+            of a job, or of one node in a global service.
         failed: The slots whose new task has failed.
     """
 

@@ -3,8 +3,9 @@
 The leader sets a task's desired phase, with a reason, and the task's node reports the phase that it has actually
 reached. Both phases only move forward, so a task is never restarted: a new task replaces it.
 
-There is one exception. When a node becomes unreachable, the leader marks its tasks for shutdown, but does not tell the
-node yet. Such a shutdown is called *provisional*, and the leader can cancel it if the node comes back in time.
+There is one exception. When a node becomes unreachable, the leader marks its running tasks for shutdown, but does not
+tell the node yet. Such a shutdown is called *provisional*, and the leader can cancel it if the node comes back in time.
+For the tasks of jobs, and tasks with a cluster volume, the shutdown is final at once.
 """
 
 from __future__ import annotations

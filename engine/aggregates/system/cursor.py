@@ -24,7 +24,10 @@ class CursorCommand(Command, frozen=True, kw_only=True):
 
 
 class MoveCursor(CursorCommand, frozen=True, kw_only=True):
-    """Store how far a client has read `/events`, in a named cursor. The cursor is created if it does not exist."""
+    """Store in a named cursor how far a client or a webhook has processed the messages of `/events`.
+
+    The cursor is created if it does not exist.
+    """
 
     after: int
 
