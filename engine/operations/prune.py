@@ -73,10 +73,10 @@ def matches_label_filters(filters: Filters, labels: Mapping[str, str] | None) ->
 
 @contextmanager
 def single_prune(lock: trio.Lock) -> Iterator[None]:
-    """Hold `lock` during the block, so that only one prune runs at a time. This never waits for the lock.
+    """Hold `lock` during the block, so that prunes of one kind of object never overlap. This does not wait.
 
     Raises:
-        Rejected: Another prune is running.
+        Rejected: Another prune holds the lock.
     """
     try:
         lock.acquire_nowait()

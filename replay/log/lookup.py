@@ -32,7 +32,7 @@ def find_stream(log: LogReader, reference: str, *, any_project: bool = False) ->
     Args:
         log: The log.
         reference: A name or an id.
-        any_project: Also find a Compose project that has never been upgraded. Such a project has no events of its own.
+        any_project: Also find a Compose project that has never been upgraded. Its stream, `upgrade:NAME`, is empty.
 
     Returns:
         None if the reference may be an image id or a digest. The caller must then search the whole log.

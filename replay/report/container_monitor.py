@@ -84,7 +84,7 @@ class ContainerMonitor:
 
     @property
     def containers(self) -> list[LiveContainer] | None:
-        """Return the containers from the last poll; None if the engine has not answered for `SILENCE_MAX_S` seconds."""
+        """The containers from the last poll; None if it failed, or after `SILENCE_MAX_S` seconds without an answer."""
         return self._containers if time.monotonic() - self._answered_at < SILENCE_MAX_S else None
 
     def poll_forever(self) -> None:

@@ -98,7 +98,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
         lane: An index into the page's lanes.
         actor: An index into the page's actors.
         cause: The position of the event that caused it, or 0.
-        asked: What triggered the event if that was not another event, such as the name of a command.
+        asked: What triggered the event if that was not another event, such as an API request's method and path.
         status: The object's status after the event; "" if it no longer exists.
         says: Other facts after the event, as pairs of name and value.
         ended: The object no longer exists.

@@ -223,8 +223,8 @@ class ContainerCreator:
 class CreateOperations:
     """Implements `docker create`.
 
-    It adds one step to `ContainerCreator`: if the container names a swarm network, it asks the swarm for an address
-    there. The container of a swarm task does not need that step, because its task already has addresses.
+    If the container names a swarm network, this asks the swarm for an address there before it calls `ContainerCreator`.
+    The container of a swarm task does not need that step, because its task already has addresses.
     """
 
     def __init__(

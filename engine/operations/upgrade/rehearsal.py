@@ -80,7 +80,7 @@ class RollbackRehearsal:
     ) -> None:
         """Before an upgrade, check that a rollback could bring back the project's present `containers`.
 
-        `replaced` are those among them that the upgrade is going to replace.
+        `replaced` are those among them that the upgrade stops, and may replace or remove.
         """
         terms = partial(self._retention.unconditional_terms, cause)
         check_kept(list(removal_of(Successors(containers=tuple(replaced), networks=()), self._store.views, terms)))

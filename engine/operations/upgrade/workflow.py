@@ -90,7 +90,7 @@ class UpgradeWorkflow:
         self.cancel_scope = trio.CancelScope()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Handle upgrades and rollbacks that a restart has interrupted, then with those after log position `after`."""
+        """Handle the upgrades and rollbacks that a restart has interrupted, then those after log position `after`."""
         store = self._store
         self._started_at = store.clock.now_ns()
         with self.cancel_scope:

@@ -107,6 +107,9 @@ class ProjectArchives:
             archive: The chunks of the archive.
             cause: The cause to record with the events.
             commands: More commands for the transaction that commits the import.
+
+        Returns:
+            The names of the imported volumes and folders, the image of each service, and warnings.
         """
         store = self._store
         snapshots = self._snapshots
