@@ -96,9 +96,10 @@ class BackupsWatched(Event, frozen=True, kw_only=True):
 
 
 class BackupSucceeded(Event, frozen=True, kw_only=True):
-    """All parts of a backup are in the repository. The id is restic's for the last one.
+    """A backup has been stored completely in the restic repository.
 
     Attributes:
+        backup_id: The id of restic's snapshot of the backup's index.
         mount_points: The host's mount points at, above or below each saved folder. If one is gone, backups fail.
     """
 
