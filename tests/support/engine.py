@@ -280,9 +280,9 @@ class Engine(Daemon):
         return [
             *(("--config-file", os.devnull) if sees_machines_config else ()),
             *((f"--add-runtime=runc={self.runc.path}", "--default-runtime=runc") if self.runc else ()),
-            "--deployment-observation=0",
             "-H", f"unix://{self.socket}", "--data-root", str(self.root / "data"),
-            "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"), *self.flags,
+            "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"),
+            "--deployment-observation=0", *self.flags,
         ]  # fmt: skip
 
     def launch(self) -> subprocess.Popen[bytes] | ForkedProcess:

@@ -380,10 +380,13 @@ def test_a_sparse_file_counts_with_the_space_that_it_takes(engine: Engine) -> No
         assert file.read(11) == b"boot sector"
 
 
-def test_info_counts_only_what_its_advice_frees(engine: Engine) -> None:
+def test_info_counts_only_what_its_advice_frees(engine: Engine, tmp_path: Path) -> None:
+    install_plugin(engine)
     for command in ("one", "two"):  # The first container stays kept, for a rollback.
-        engine.cli("rm", "-f", "web", check=False)
-        engine.cli("run", "-d", "--name", "web", "busybox", "sh", "-c", f"sleep 1000; {command}")
+        service = {"image": "busybox", "command": ["sh", "-c", f"sleep 1000; {command}"], "pull_policy": "never"}
+        file = tmp_path / "compose.yaml"
+        file.write_text(json.dumps({"services": {"web": service | {"stop_signal": "SIGKILL", "network_mode": "none"}}}))
+        engine.cli(*(("compose", "-f", str(file), "up", "-d") if command == "one" else ("upgrade", "-f", str(file))))
     engine.cli("volume", "rm", engine.out("volume", "create", "unused"))
     assert dict(engine.json("/info")["DriverStatus"])["Kept for undo"].startswith("1 object,")
     engine.forget()
