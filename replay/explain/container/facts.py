@@ -13,6 +13,7 @@ from pathlib import Path
 
 from engine.aggregates.container import events as c
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.system.conditions import HOST, ConditionCleared, ConditionRaised
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.egress import Action, egress_policy, learned_list, summary
 from engine.lib.printable import printable
@@ -77,6 +78,7 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
             *order_facts(log, history, times),
             *_probe_output(history),
             *_name_servers(history.state),
+            *_lost_network(log, history.state),
             *_facts(log, history, result, times),
         ),
     )
@@ -119,6 +121,21 @@ def _name_servers(state: ContainerState) -> Iterator[tuple[str, str]]:
         addresses = ", ".join(state.name_servers.addresses) or "none"
         warning = "the host has no name server that it can reach and that does not lead back to it"
         yield "name servers", f"{addresses}. Warning: {warning}. Give it one with `dns:` in Compose, or `--dns`."
+
+
+def _lost_network(log: Log, state: ContainerState) -> Iterator[tuple[str, str]]:
+    """Yield the engine's warning that a running container has lost a link or the address of a published port."""
+    if not state.alive or state.network_lost_at:  # The verdict explains the loss of a shared network.
+        return
+    events = (recorded.event for recorded in log.history(f"conditions:{HOST}"))
+    changes = [
+        event
+        for event in events
+        if isinstance(event, ConditionRaised | ConditionCleared)
+        and (event.condition.kind, event.condition.subject) == ("shared_network", state.name)
+    ]
+    if changes and isinstance(last := changes[-1], ConditionRaised):
+        yield "network", f"Warning: {last.condition.cause}. {last.condition.remedy}"
 
 
 def _egress(state: ContainerState) -> Iterator[tuple[str, str]]:

@@ -258,6 +258,7 @@ def test_a_warning_names_a_container_whose_published_address_has_left_the_host(e
         engine.cli("run", "-d", "--name", "web", "--hostname", "web", *ports, "busybox", "sh", "-c", SERVE)
         engine.in_namespace("ip", "address", "delete", f"{address}/24", "dev", "cable0")
         engine.wait_for(lambda: f"publishes ports on {address}, which the host does not have" in warnings(engine))
+        engine.wait_for(lambda: address in engine.replay("why", "web").stdout)
         engine.in_namespace("ip", "address", "add", f"{address}/24", "dev", "cable0")
         engine.wait_for(lambda: outside.fetch(f"http://{address}/") == "page of web\n")
-        engine.wait_for(lambda: warnings(engine) == "")
+        engine.wait_for(lambda: warnings(engine) == "" and address not in engine.replay("why", "web").stdout)
