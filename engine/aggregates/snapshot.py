@@ -247,7 +247,7 @@ class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
 
 
 class SnapshotKept(Event, frozen=True, kw_only=True):
-    """A snapshot that the engine has taken no longer expires."""
+    """The expiry time of a snapshot was removed. The snapshot now stays until a user deletes it."""
 
     NAME: ClassVar[str] = "snapshot.kept"
 

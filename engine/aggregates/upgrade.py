@@ -105,7 +105,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The `VOLUME@NAME` references of the upgrade's snapshots.
 
         This includes volumes and folders that did not exist before the upgrade (`absent_data`). Their snapshots are
-        empty, and are only created when a rollback needs them.
+        empty. They are created when the upgrade succeeds or fails, and only if the volume or folder exists by then.
         """
         return [f"{name}@{self.snapshot_name}" for name in (*self.saved_data, *self.absent_data)]
 

@@ -210,10 +210,11 @@ def other_ports(state: ContainerState, ephemeral: EphemeralRange, find_network: 
 def ports_on(
     state: ContainerState, network: NetworkState, current: Sequence[PublishedPort], ephemeral: EphemeralRange
 ) -> tuple[Command, ...]:
-    """Return the commands that move the published ports of a running container to another of its networks.
+    """Return the commands that reserve a running container's published ports again when they move to `network`.
 
-    That network's options may bind ports to other host addresses, or change whether they are routed without NAT. If
-    neither changes, nothing is returned, so the ports keep their numbers.
+    A network's options determine the host addresses of published ports, and whether the ports are routed without NAT.
+    If the `current` ports already match `network` in both respects, no commands are returned, and the ports keep their
+    numbers.
     """
     reserve = _reserve_ports(state, [(NetworkAttachment(name=""), network)], ephemeral)
     required = [(request.host_ip, request.routed) for request in reserve.requests]

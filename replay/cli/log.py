@@ -1,4 +1,8 @@
-"""The command `log`: the events of all logs in the order of time, each log's in its own order."""
+"""The command `log`: prints recorded events, one per line.
+
+If there are several logs, such as the engine's and the swarm's, their events are merged by time. Events from the same
+log always keep their recorded order.
+"""
 
 from __future__ import annotations
 

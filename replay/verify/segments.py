@@ -35,7 +35,8 @@ class WalkResult(msgspec.Struct, frozen=True, kw_only=True):
         seals: Chain hashes by position. There is one for the end of each segment, and for each requested position at
             which a commit ends.
         findings: Tuples of position, kind and message.
-        missing: The number of missing events, by the first position of each readable segment.
+        missing: The number of missing events, by the first position of each segment that is readable and whose
+            contents have no findings.
         records: The undecoded rows of the events that describe segments.
     """
 

@@ -152,7 +152,7 @@ class ReportStepsFound(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportStepFailed(BuildCommand, frozen=True, kw_only=True):
-    """Report that a build step has failed. `part` is the id of the file system snapshot that it was writing."""
+    """Report that a build step has failed. `part` is the id of the first file system snapshot of the step."""
 
     part: str
     error: str
@@ -226,7 +226,7 @@ class BuildStepDone(Event, frozen=True, kw_only=True):
 
 
 class BuildStepFailed(Event, frozen=True, kw_only=True):
-    """A build step has failed or was cancelled. `part` is the id of the file system snapshot that it was writing."""
+    """A build step has failed or was cancelled. `part` is the id of the first file system snapshot of the step."""
 
     NAME: ClassVar[str] = "build.step_failed"
     at: int

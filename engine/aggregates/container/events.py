@@ -483,7 +483,7 @@ class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdateFailed(Event, frozen=True, kw_only=True):
-    """The kernel has refused the container's new resource limits. The old limits stay in effect."""
+    """The container's new resource limits could not be applied. The old limits stay in effect."""
 
     NAME: ClassVar[str] = "container.update_failed"
     error: str

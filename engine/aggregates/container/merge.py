@@ -24,7 +24,7 @@ The engine acts on them, so only the creator of a container may set them.
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return a container's configuration: the user's settings, completed with the defaults of its image.
 
-    Both configurations must have `env` set. Raises Rejected(INVALID) if the result has no command.
+    Raises Rejected(INVALID) if the result has no command.
     """
     check_image_ranges(image.exposed_ports or ())
     # Compose labels the images that it builds with a project and a service, which count only beside a role.

@@ -279,7 +279,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def filling(self) -> bool:
         """Whether the image's files are still being copied into the container's new volumes.
 
-        Requests for the container wait until the copy is done.
+        The request that creates the container waits until the copy is done, and so do requests such as a start.
         """
         return self.needs_copy_up and self.status is Status.CREATED and any(point.copy_up for point in self.mounts)
 

@@ -1,6 +1,7 @@
 """Builds advice for error messages on how to stop a container temporarily.
 
-The right way depends on what manages the container. For example, a swarm's task needs `docker service scale`.
+The right way depends on what manages the container. For example, a task of a replicated swarm service needs
+`docker service scale`.
 """
 
 from __future__ import annotations

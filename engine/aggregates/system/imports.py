@@ -75,22 +75,24 @@ class ReportImport(Command, frozen=True, kw_only=True):
 
 
 class ImportProgressed(Event, frozen=True, kw_only=True):
-    """An import from Docker has begun, made progress, or ended. The lists and maps add to those of earlier events.
+    """An import from Docker has begun, made progress, or ended.
+
+    Each event carries only what is new. Its lists and maps are merged into the state built from earlier events.
 
     Attributes:
         unfinished: The `ishmaeld` subcommand that continues the import. "" means that the import has ended, which
             releases all reserved names.
         reserved: Objects that are still to be imported, such as `volume data`. Their names are reserved.
         released: Objects whose names are no longer reserved, because they have been imported or will not be.
-        added: Objects that the import created as copies of Docker's. A migration may remove them again as long as they
-            have not been used here.
+        added: Objects that the import has copied from Docker. A migration may remove such a copy again, as long as the
+            copy has not been used in this engine.
         imported: Objects whose import is complete, each with the version of the object in Docker; "" if it is unknown.
         left_behind: Objects that stay in Docker's data root with the user's consent.
         runs: How often each container had been started when this was recorded, by id. A higher count later means that
             the container has been used since.
         fingerprints: A digest of each volume's files, by name. A different digest later means that the volume has been
             used since.
-        resets: Discard everything that earlier events have recorded, before applying this one.
+        resets: If true, the state built from earlier events is discarded before this event is applied.
     """
 
     NAME: ClassVar[str] = "import.progressed"

@@ -1,6 +1,7 @@
-"""Removes the existing objects that have the names which `docker undo --replace` needs for the restored ones.
+"""Frees the names that `docker undo --replace` needs.
 
-It removes them through the same operations as a client's request does.
+A newer object may have taken the name of an object that is to be restored. This module removes the newer object, using
+the same operations as a client's request to remove it.
 """
 
 from __future__ import annotations

@@ -32,10 +32,11 @@ class ArchiveBuild(msgspec.Struct, frozen=True, kw_only=True):
         cache_from: Use only the cached steps of the images with these names; empty for all.
         credentials: The credentials, by registry.
         build_id: The id with which the client can cancel the build.
-        remote: The URL of a git repository or a file with the context; "" if the context is the request's body; or
-            CLIENT or UPLOAD.
-        is_buildkit: The client asked for BuildKit (`version=2`). Only then `session` and `outputs` are set.
-        session: The session in which the client serves files and secrets.
+        remote: Where the build context comes from: the URL of a git repository or a file, or "" for the request's body.
+            BuildKit builds also accept `client-session` (the client serves the context in its session) and
+            `upload-request` (the client sends the context in a second request).
+        is_buildkit: The client asked for BuildKit (`version=2`). `session` and `outputs` are meant for such builds.
+        session: The id of the session in which the client serves files and secrets.
     """
 
     options: Mapping[str, str] = {}

@@ -16,7 +16,7 @@ class Rewrite(msgspec.Struct, frozen=True, kw_only=True):
     """The plan for a container whose resolv.conf was generated from outdated settings.
 
     Attributes:
-        is_edited: Somebody else has changed the file, so it stays as it is.
+        is_edited: Somebody else has changed the file, or that cannot be ruled out. The file then stays as it is.
         interim_digests: What to write to DIGEST_FILE before the rewrite. With it, neither the old nor the new
             resolv.conf counts as edited. It differs from the final content of DIGEST_FILE, so that a rewrite which a
             crash interrupts is planned again.

@@ -169,7 +169,13 @@ def choose_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool, space:
 
 
 def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tuple[Pool, ...]:
-    """Return the pools of a configuration network: as requested, without choosing subnets. Raises Rejected(INVALID)."""
+    """Validate the address pools in a request to create a network, and return them as requested.
+
+    No subnet is chosen automatically here. A network created with `--config-only` stores the result unchanged.
+
+    Raises:
+        Rejected: INVALID if the requested pools are not valid.
+    """
     configs = tuple(ipam.config or ())
     validate(configs, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
     return tuple(

@@ -151,7 +151,10 @@ def keeps_files(commands: Commands) -> bool:
 
 
 def folder_of(commands: Commands) -> KeptID:
-    """Return the id of the undo record under which a removed volume's files are kept; "" if they are deleted."""
+    """Return the id of the undo record that keeps a removed volume's files.
+
+    The id is also the name of the folder for those files (`kept/ID`). Returns "" if `commands` do not keep the files.
+    """
     return next((command.kept_id for command in commands if not command.lost), KeptID(""))
 
 

@@ -175,6 +175,7 @@ def _record_for(member: Member, key: ObjectKey, records: Mapping[ObjectKey, Kept
 def must_run(member: Member, state: ContainerState) -> bool:
     """Return whether a container should be started after a rollback.
 
-    That is so if it ran before the upgrade. It is also so for a job that had succeeded then, but is not completed now.
+    A container is started if it was running or restarting before the upgrade. A job that had succeeded before the
+    upgrade is started again only if its current state no longer shows a successful exit.
     """
     return member.was_up or (member.baseline is Baseline.SUCCEEDED and not has_completed(state))

@@ -136,10 +136,16 @@ class WantedImages:
         return self.id_of(name) in self.deployed.get(service, ())
 
     def to_ask(self, services: Iterable[str]) -> set[str]:
-        """Return the image names of these services whose digests must be looked up in their registries.
+        """Return the image names of these services that must be looked up in a registry to get their digests.
 
-        These are the names that Compose always pulls, and those of missing images. With `--min-age`, a name is also
-        included if its local image is not the one that the service runs, as after a `docker pull` by hand.
+        A name is included in any of these cases:
+
+        - Compose always pulls the image.
+        - The image does not exist locally.
+        - `--min-age` is given, and the local image differs from the one that the service runs. This happens after a
+          manual `docker pull`, for example.
+
+        Image ids and invalid names are left out.
         """
         names: set[str] = set()
         for service in services:

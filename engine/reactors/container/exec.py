@@ -101,9 +101,10 @@ class ExecReactor:
         self._pending: dict[ExecID, _PendingStart] = {}
 
     def ended(self, exited: Exit) -> None:
-        """Pass the exit of an exec's process to the task that is starting that exec, if there is one.
+        """Note that an exec's process has exited. Does nothing unless the exec's start is still being handled.
 
-        That task may record the exit together with the start. Otherwise the caller records it.
+        A short command can exit before its start is recorded. This method lets the reactor record the start and the
+        exit in one commit. The caller remains responsible for recording any exit that the reactor does not record.
         """
         pending = self._pending.get(ExecID(exited.exec_id))
         if pending is not None:

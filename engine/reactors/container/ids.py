@@ -81,11 +81,17 @@ async def prepare_start(
 async def bind_ids(
     state: ContainerState, point: MountPoint, rootfs: RootFilesystem, identities: Identities, paths: HostPaths
 ) -> id_mappings.BindIds:
-    """Return the host owner of an `idmap` bind's source, and the user in the container to whom that owner is mapped.
+    """Return the two owners that an `idmap` bind mount maps to each other: one on the host, one in the container.
 
-    That user is the container's configured user, if it has one. An image such as `postgres` has none: it starts as
-    root, chowns its data, and then switches to another user. So without a configured user, it is the owner that the
-    mount's destination has in the image, or else the owner of the `VOLUME` that contains the destination.
+    The host owner is the owner of the mount's source. The owner in the container is the first of these that applies:
+
+    1. The container's configured user.
+    2. The owner of the mount's destination in the image, unless that is root.
+    3. The owner of the image's directory for the nearest `VOLUME` above the destination, unless that is root.
+    4. Root.
+
+    Rules 2 and 3 serve images such as `postgres`, which configure no user. They start as root, chown their data, and
+    then switch to another user.
 
     Raises:
         DriverError: The user is unknown, or the source is missing or is reached through a link.
