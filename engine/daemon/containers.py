@@ -44,7 +44,7 @@ from engine.reactors.volume.mounts import VolumeMounts
 class ContainerParts:
     """The helpers that set up a container's storage, network, devices and process spec.
 
-    The container reactors share them with the builder and the plugins.
+    The container reactors share them with other parts, such as the operations, the builder and the plugins.
     """
 
     def __init__(

@@ -332,7 +332,7 @@ class Engine:
         return ConditionMonitor(store, in_memory, probes)
 
     async def examine(self) -> tuple[Outcome, ...]:
-        """Return the differences between a stopped engine's event log and the host's actual state. Changes nothing."""
+        """Return the differences between a stopped engine's event log and the host's actual state. Repairs nothing."""
         async with self._opened():
             await self._reactors.plugins.recover()
             return await self._reactors.drift.inspect()

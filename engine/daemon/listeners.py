@@ -38,7 +38,7 @@ def open_listeners(
 ) -> tuple[socket.socket, ...]:
     """Open a listening socket for each address in `hosts`. If one fails, close the others.
 
-    An address for which systemd has passed a socket to the engine is not opened again.
+    If `hosts` includes `fd://`, an address at which one of systemd's sockets listens is not opened again.
 
     Args:
         hosts: Addresses as for `--host`: `unix://PATH`, `tcp://HOST:PORT`, or `fd://` for systemd's sockets.

@@ -35,7 +35,7 @@ def configure_heap() -> None:
 def settle() -> None:
     """Exclude all existing objects from future garbage collections. Call it after the imports and after recovery.
 
-    Before that, only the young generations are collected, because a full collection would delay waiting clients. The
+    It first collects only the young generations, because a full collection would delay waiting clients. The
     function also raises the collector's thresholds to make later collections rare, because a request creates thousands
     of small objects but hardly any reference cycles.
     """

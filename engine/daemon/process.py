@@ -50,7 +50,7 @@ async def reload(
 ) -> None:
     """Handle SIGHUP: read the TLS certificates and the configuration again, and apply the reloadable settings.
 
-    If that fails, no setting changes, and the reason is logged.
+    If that fails, the reason is logged and no setting changes. Certificates that were already loaded stay in use.
     """
     try:
         if tls is not None:

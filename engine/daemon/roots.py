@@ -1,8 +1,7 @@
 """Prepares and locks the data root (persistent data) and the exec root (runtime state), for one engine at a time.
 
 This module refuses a folder that belongs to another program, sets owners and modes, takes the two locks, and provides
-the engine's id. All of this happens before the engine reads the event log or queries the kernel. Of the other files in
-the roots, it knows only the names.
+the engine's id.
 
 Source: moby daemon/daemon_unix.go (setupDaemonRoot), daemon/daemon.go (exec root), CVE-2021-41091.
 """
@@ -78,8 +77,8 @@ _ENGINE_ID = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: Sequence[str] = ()) -> Iterator[None]:
     """Lock the data root and the exec root during the block, so that no other engine can use them.
 
-    The two folders are created if necessary, and are made inaccessible to other users. A folder that holds another
-    program's files is refused.
+    The two folders are created if necessary, and are closed to other users, except that `remapped_group` may pass
+    through the data root. A folder that seems to belong to another program is refused.
 
     Args:
         data_root: The folder of persistent data.
@@ -197,7 +196,7 @@ def _check_not_rootless(data_root: str) -> None:
 
 
 def check_same_ids(data_root: str, id_map: IdMap) -> None:
-    """Raise ConfigError if a rootless engine's user and group id mapping has changed since its last start.
+    """Raise ConfigError if a range of a rootless engine's user or group ids has moved or gone since its last start.
 
     With other ids, the engine could neither use nor delete the files of its containers. To detect that, a file in the
     data root records the first host id of each mapped range.

@@ -1,4 +1,4 @@
 """The engine's use cases, such as creating a container, independent of HTTP.
 
-The API's routes, the reactors and the builder call them.
+Their main callers are the API's routes.
 """

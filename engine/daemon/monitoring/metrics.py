@@ -1,4 +1,4 @@
-"""Prometheus metrics: dockerd's metrics under the same names, and further ones about the event log.
+"""Prometheus metrics: dockerd's metrics under the same names, and further ones, such as those of the event log.
 
 Objects, such as containers by state, are counted at each scrape. Events, commits and requests are counted as they
 happen. Source: moby daemon/internal/metrics/metrics.go.

@@ -1,7 +1,7 @@
 """Takes the snapshot of a whole Compose project, for `docker backup` and `docker snapshot --project`.
 
 The snapshot includes the same volumes and folders as the one that `docker upgrade` takes: those that the project can
-write, unless a label excludes them (planning/upgrade/data.py).
+write, except system paths, single files and those that a label excludes (planning/upgrade/data.py).
 """
 
 from __future__ import annotations
@@ -131,10 +131,10 @@ class ProjectSnapshots:
         return [name for name in own if name not in inventory.mounts.volumes]
 
     def warnings(self, inventory: Inventory) -> Iterator[str]:
-        """Yield a warning for each volume or path that would be lost if the project were moved to another host.
+        """Yield warnings about volumes and paths that would be lost if the project were moved to another host.
 
         Such a move uses an archive of the project's snapshot. The archive lacks, for example, volumes that are only
-        mounted read-only.
+        mounted read-only. Read-only bind mounts are missing too, but get no warning.
         """
         mounts = inventory.mounts
         for data, reason in inventory.coverage.unsaved.items():

@@ -44,11 +44,11 @@ class ContainerConsole:
     async def attach(
         self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes = b""
     ) -> StreamEnd:
-        """Attach a socket until the client disconnects, or until the exit of the process is in the log.
+        """Attach a socket to a container's stdio, and return why the attachment has ended (see `StreamEnd`).
 
-        The client must not see the end of its stream before the exit is in the log. Otherwise its next request, such as
-        `inspect` or `network rm`, could still find the container running. `early_input` is the input that was already
-        read from the socket.
+        If the process has ended, this returns only when the exit is in the log. Otherwise the client's next request,
+        such as `inspect` or `network rm`, could still find the container running. `early_input` is the input that was
+        already read from the socket.
         """
         end = StreamEnd(reason="aborted")
         async with trio.open_nursery() as nursery:

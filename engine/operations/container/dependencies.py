@@ -32,6 +32,7 @@ class DependencyWait:
     async def wait(self, state: ContainerState) -> str:
         """Wait until a container's `depends_on` conditions are met, have failed, or have timed out.
 
+        Only `service_healthy` and `service_completed_successfully` are checked, and with a timeout of 0 nothing is.
         The wait also ends, without an error, if somebody else starts or removes the container.
 
         Returns:

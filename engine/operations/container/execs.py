@@ -168,7 +168,8 @@ class ExecOperations:
     ) -> None:
         """Attach the client, start the exec, and return when the client has left or the exit is in the log.
 
-        Without an attached stream, this returns when the process has started, as dockerd does.
+        It also returns if the start fails, or the process that copies the output dies. Without an attached stream, it
+        returns when the exec has started, as dockerd does.
 
         Args:
             state: The exec, as `starting` yields it.

@@ -326,8 +326,8 @@ class ContainerOperations:
     ) -> None:
         """Change a container's resource limits and restart policy, or the destinations it may connect to (`egress`).
 
-        This waits until the kernel has applied the change. Updates of one container run one at a time, as in moby. If
-        the kernel refuses an update, nothing has changed.
+        For a running container, this waits until the kernel has applied the change. Updates of one container run one at
+        a time, as in moby. If the kernel refuses new limits, the container's configuration stays as it was.
         """
         container_id = state.container_id
         while True:
@@ -370,7 +370,7 @@ class ContainerOperations:
         With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
 
         A prune passes `Claims.guard` as `prune_check`. That check runs in the commit, and replaces the usual refusal to
-        remove a protected container. If a reactor removes the container on behalf of a user, `requester` is that user's
+        remove a protected container. If an upgrade or a rollback removes the container, `requester` is the user's
         request, to which `docker undo` attributes the removal.
         """
         store = self._store

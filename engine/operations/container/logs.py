@@ -46,7 +46,7 @@ class ContainerLogs:
     async def open(
         self, state: ContainerState, query: LogQuery, render: RenderEntries, charge: Charge | None
     ) -> AsyncIterator[bytes]:
-        """Open a log, and return its rendered lines. They stay readable if the container is removed afterwards.
+        """Open a log, and return its rendered lines. A log file stays readable if the container is then removed.
 
         `charge` accounts for the memory of lines that the client has not read yet. A chunk may be empty.
 

@@ -41,7 +41,9 @@ class ContainerPruner:
         self._prune_lock = trio.Lock()
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[str], int]:
-        """Remove all stopped containers that match the filters.
+        """Remove the stopped containers that match the filters, except those that are protected or still needed.
+
+        A dry run removes nothing, and returns what would be removed.
 
         Returns:
             The ids of the removed containers, and the bytes freed by deleting their read-write layers. Layers that are

@@ -70,7 +70,7 @@ class StatsSampler:
             await trio.sleep(max(0.0, INTERVAL_S - (trio.current_time() - started)))
 
     async def once(self, state: ContainerState, *, one_shot: bool) -> bytes:
-        """Return one JSON document with a container's resource usage. It is empty if the container is not running.
+        """Return one JSON document with a container's resource usage, without measurements if it is not running.
 
         The document normally has two successive measurements, from which clients compute the CPU usage. With `one_shot`
         it has a single measurement, which is taken at once.
@@ -91,8 +91,8 @@ class StatsSampler:
     async def stream(self, state: ContainerState) -> AsyncIterator[bytes]:
         """Yield a container's resource usage as JSON after each measurement, until the container is removed.
 
-        While the container is stopped, the documents are empty. If it is not running when the stream begins, the stream
-        ends after one empty document.
+        While the container is stopped, the documents have no measurements. If it is not running when the stream begins,
+        the stream ends after one such document.
         """
         if not _is_running(state):
             yield self._document(state, None, None)

@@ -34,10 +34,10 @@ def lost_shared_networks(views: Views) -> Iterator[Condition]:
 
 
 async def lost_links(views: Views, sandboxes: Sandboxes) -> list[Condition]:
-    """Report the running containers that have lost a network interface, such as a macvlan one.
+    """Report the running containers that have lost an interface that has a parent on the host, as with macvlan.
 
-    The kernel deletes such an interface together with its parent interface on the host. This counts a container's
-    interfaces by their type, because the container may change their names and addresses.
+    The kernel deletes such an interface together with its parent. This counts a container's interfaces by their type,
+    because the container may change their names and addresses.
     """
     conditions = []
     for state in [state for state in views.containers if state.pid and not state.disconnecting]:

@@ -18,7 +18,10 @@ from engine.projections.views import Views
 
 
 def upgrades(views: Views) -> Iterator[Condition]:
-    """Report each project that an upgrade has left broken, or whose last `docker upgrade` ended with a warning."""
+    """Report each project that an upgrade has left broken, or whose last `docker upgrade` ended with a warning.
+
+    The warning is not reported for a project without containers.
+    """
     for state in views.upgrades:
         more = f"`docker why {state.project}` has the details."
         if state.breakage is not None:

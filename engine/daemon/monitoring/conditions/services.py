@@ -14,7 +14,7 @@ CONDITIONS_MAX = 20
 
 
 class ServiceCheck:
-    """Reports the swarm services that lack replicas or have a paused update.
+    """On a manager, reports swarm services, except jobs, that keep lacking replicas or have a paused update.
 
     For each replica (slot), it remembers how long there has been no working task. The tasks do not show that, because a
     failing replica gets one new task after another.

@@ -26,7 +26,7 @@ _REFUSALS = frozenset({400, 413, 422})
 class Receiver:
     """The destination of a webhook: a URL or a file.
 
-    Error messages never quote the URL or the headers, because those may contain tokens.
+    Error messages never quote an HTTP URL or the headers, because those may contain tokens.
 
     Args:
         problem: The delivery problem that was reported for this webhook before the engine restarted, or "". It stays

@@ -1,7 +1,8 @@
-"""Sends notifications for people to a webhook, in order and at least once.
+"""Sends notifications for people to a webhook.
 
-They report the outcomes of upgrades, and problems (conditions) that have lasted for a minute. The texts are derived
-from the messages of `/events`. As for any webhook, a cursor in the event log records what was delivered.
+They report, for example, the outcomes of upgrades, and problems (conditions) that have lasted for a minute. The texts
+are derived from the messages of `/events`. As for any webhook, a cursor in the event log records what was delivered.
+Texts that pile up while the receiver is down are merged into one summary, and a text that it rejects is dropped.
 """
 
 from __future__ import annotations
