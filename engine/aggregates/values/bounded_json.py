@@ -18,7 +18,7 @@ VALUES_MAX = 250_000
 def count_values(body: bytes) -> int:
     """Return an upper bound of the number of values in a JSON document, without decoding it.
 
-    It counts commas and opening brackets, including those inside strings.
+    It counts commas and opening brackets, including those inside strings. An empty object, `{}`, adds nothing.
     """
     return 1 + body.count(b",") + body.count(b"[") + body.count(b"{") - body.count(b"{}")
 
@@ -35,7 +35,7 @@ def decode_as(body: bytes, kind: type[T], values_max: int = VALUES_MAX) -> T:
     """Decode a JSON document to the type `kind`, after checking that it has at most `values_max` values.
 
     Raises:
-        msgspec.DecodeError: It has too many values. Other errors are those of `msgspec.json.decode`.
+        msgspec.DecodeError: `count_values` exceeds the limit. Other errors are those of `msgspec.json.decode`.
     """
     if count_values(body) > values_max:
         raise msgspec.DecodeError(f"the document has more than {values_max} values")

@@ -30,7 +30,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         kind: A word from the table in docs/reference/monitoring.md.
-        subject: The path, container, plugin or node that it is about, or "".
+        subject: What it is about, such as a path, a container, a project or a node; or "".
         cause: What is wrong, as a sentence without its full stop.
         remedy: What to do, as full sentences.
         since: When the problem was first noticed, in ns. The code that detects a problem leaves it 0.

@@ -66,7 +66,8 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """A difference between the event log and the host, together with the result of repairing it.
 
-    `error` is None if no repair was attempted, "" if the repair succeeded, and otherwise the reason why it failed.
+    `error` is None if no repair was requested, and "" if the repair succeeded. Otherwise it says why the repair failed,
+    or how to give the consent that it needs.
     """
 
     difference: Difference

@@ -16,8 +16,8 @@ class EncryptedValue(msgspec.Struct, frozen=True, kw_only=True):
     """A value encrypted with AES-256-GCM.
 
     Attributes:
-        owner: The event stream whose key encrypts the value, such as `container:<id>`. This text is also GCM's
-            associated data.
+        owner: The event stream whose key encrypts the value, such as `container:<id>`, or `cluster` for a value in a
+            swarm's log. This text is also GCM's associated data.
         box: The nonce of 12 bytes, then the ciphertext with its tag.
     """
 

@@ -175,7 +175,7 @@ class Mount(Value, frozen=True, kw_only=True):
 class Resources(Value, frozen=True, kw_only=True):
     """The resource limits of a container, most of which its cgroup enforces.
 
-    Depending on the field, the unit is bytes, shares, microseconds or billionths of a CPU. 0 means not set.
+    The units are those of the Engine API. A field with its default value (0, "" or None) is not set.
     """
 
     cpu_shares: int = 0

@@ -153,10 +153,10 @@ def override(
 
 
 def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> str:
-    """Return the resolv.conf for a container that does not use the engine's embedded DNS resolver.
+    """Return the resolv.conf for a container that uses neither the host's network nor the embedded DNS resolver.
 
     The host's loopback nameservers are removed, because a container cannot reach them, and IPv6 ones if the container
-    has no IPv6. Public nameservers are used if none is left.
+    has no IPv6. Public nameservers are used if none is left. Nameservers from `--dns` are kept as they are.
     """
     warnings = []
     if "nameservers" not in conf.overrides:

@@ -27,7 +27,7 @@ class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The result of one probe, which is one run of a container's health check command. Times are in ns.
 
     Attributes:
-        exit_code: The probe's exit code; -1 for a timeout.
+        exit_code: The probe's exit code; -1 for a timeout, or for a failure that has no exit code.
         output: The probe's output, at most 4096 bytes. In the event log this field is empty, and the output is in
             `encrypted_output`.
     """
@@ -39,7 +39,10 @@ class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     encrypted_output: EncryptedValue | None = None
 
     def opened(self, decrypt: Decrypt) -> HealthResult:
-        """Return this result with its output decrypted. The returned value must not be written to the event log."""
+        """Return this result with its output decrypted, or unchanged if `decrypt` returns None.
+
+        The returned value must not be written to the event log.
+        """
         if self.encrypted_output is None or (output := decrypt(self.encrypted_output)) is None:
             return self
         return msgspec.structs.replace(self, output=output.decode(), encrypted_output=None)

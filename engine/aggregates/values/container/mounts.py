@@ -24,7 +24,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             volume it is the volume's path when the container was created; `in_data_root` gives the current path.
         name: The volume's name.
         driver: The volume's driver.
-        mode: The options for relabelling and consistency, for inspect.
+        mode: The mount's options as `docker inspect` shows them, such as `ro,z`.
         propagation: The propagation mode of a bind; `rprivate` by default.
         anonymous: The user named no source, so the engine created a volume, which `docker rm -v` removes. A mount that
             names a volume is never anonymous, even if the engine once chose that name. `--volumes-from` copies this

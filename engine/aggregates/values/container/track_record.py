@@ -26,9 +26,10 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
             process.
         trouble: A description of the last problem, such as "has exited with code 1".
         troubled_at: When that problem began.
-        relieved_at: When a start, a stop or a passed health check ended that problem; 0 while it lasts.
+        relieved_at: When that problem ended, for example by a start or a passed health check; 0 while it lasts.
         failing_since: When the current series of problems began. Problems belong to one series if each begins less than
-            `RECOVERY_NS` after the previous one ended. A start or stop by a client ends a series, and so does a boot.
+            `RECOVERY_NS` after the previous one ended. `reset` ends a series and sets this to 0, for example when a
+            client starts the container.
         stopped_by: The last request to stop or signal its last run. A shutdown of the engine is no such request.
     """
 
@@ -60,5 +61,8 @@ class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return replace(self.relieved(at), failing_since=0)
 
     def is_failing(self, now_ns: int) -> bool:
-        """Return whether the container has a problem now, or recovered from one less than `RECOVERY_NS` ago."""
+        """Return whether the container has a problem now, or recovered from one less than `RECOVERY_NS` ago.
+
+        Problems from before the last `reset` do not count.
+        """
         return self.failing_since > 0 and (not self.relieved_at or now_ns - self.relieved_at < RECOVERY_NS)

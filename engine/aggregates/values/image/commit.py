@@ -13,7 +13,7 @@ class CommitRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         changes: Dockerfile instructions that are applied to the configuration.
-        config: Replaces the container's own configuration.
+        config: Settings for the image. The container's own configuration fills in what they leave out.
     """
 
     reference: Reference | None = None

@@ -179,7 +179,7 @@ class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def created_at(self) -> int:
-        """The image's creation time in ns since the epoch; 0 if `created` is missing or invalid."""
+        """The image's creation time in ns since the epoch; 0 if `created` is missing, invalid or before 1970."""
         return _time_ns(self.created)
 
 

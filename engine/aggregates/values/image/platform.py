@@ -108,8 +108,6 @@ def rank(platform: Platform | None, host: Platform) -> int:
 def entry_rank(stated: Platform | None, own: Platform | None, wanted: Platform, *, is_only_entry: bool) -> int:
     """Return how well one image of a multi-platform index suits the wanted platform. Lower is better, and 0 is best.
 
-    Pulls, loads and runs all use this function to choose an image.
-
     Args:
         stated: The platform that the index states for the entry. If it is given, `own` is ignored.
         own: The platform in the image's configuration, if known. It is used only with `is_only_entry`.

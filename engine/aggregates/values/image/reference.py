@@ -69,7 +69,7 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
 
     @property
     def looks_like_id(self) -> bool:
-        """Whether this reference could also be read as an image id.
+        """Whether the repository is named `sha256`, so that this reference could be mistaken for an image id.
 
         For example, `sha256:4f5e` parses as the repository `sha256` with the tag `4f5e`.
         """

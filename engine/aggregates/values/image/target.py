@@ -22,8 +22,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         digest: The digest of an index, a manifest or a configuration.
         image_id: The image for which the name was created. It is preferred among images that fit the host equally well.
-        is_pinned: Always choose `image_id`, even if the index has a local image that fits the host better. This is set,
-            for example, when a user tags an image by its id.
+        is_pinned: If no platform is requested, choose `image_id`, even if the index has a local image that fits the
+            host better.
         without: The images that `docker rmi --platform` has removed from the index, as far as this name is concerned.
             They may still be in the image store.
         platform: If `digest` is a manifest, the platform that an index would state for it. It is set when `docker undo`
@@ -60,8 +60,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         platform: The platform that the index states, if any.
-        subject: If the entry is an attestation such as an SBOM, the digest of the manifest that it describes. Otherwise
-            None.
+        subject: If the entry is an attestation such as an SBOM, the digest of the manifest that it describes, or "" if
+            it names no valid one. Otherwise None.
     """
 
     digest: Digest

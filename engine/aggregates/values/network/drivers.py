@@ -19,7 +19,8 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         scope: `local` if a network exists on one host; `swarm` or, for a plugin, `global` if it spans hosts.
         has_interfaces: Whether containers get an interface. If not, users cannot create networks with this driver.
         own_mac: Whether an endpoint has its own MAC address.
-        publishes_ports: Whether containers on the driver's networks can publish ports on the host.
+        publishes_ports: Whether the engine publishes a container's ports through the driver's networks. It is false for
+            overlay networks, whose containers use `GATEWAY_NETWORK` for that.
         parent: The prefix of a parent interface that a network creates itself; "" if its networks have no parent.
         no_gateway: The IP versions (4, 6) for which a plugin has asked the engine not to reserve a gateway address.
     """
