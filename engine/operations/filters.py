@@ -48,10 +48,7 @@ class NameMatcher:
 
 
 class Filters(msgspec.Struct, frozen=True):
-    """The filters of a request, such as `label=a=b`: a list of values for each key, in the client's order.
-
-    A key that the client has not given does not restrict the result.
-    """
+    """The filters of a request, such as `label=a=b`: a list of values for each key, in the client's order."""
 
     values: Mapping[str, tuple[str, ...]] = {}
     names: NameMatcher | None = None
@@ -83,7 +80,7 @@ class Filters(msgspec.Struct, frozen=True):
     def prefix(self, key: str, candidate: str) -> bool:
         """Return whether `candidate` starts with one of the values of the filter `key`, or that filter has no values.
 
-        For example, ids are matched this way.
+        For example, the ids of services are matched this way.
         """
         values = self.get(key)
         return not values or any(candidate.startswith(value) for value in values)
@@ -103,8 +100,8 @@ class Filters(msgspec.Struct, frozen=True):
     def boolean(self, key: str, *, default: bool) -> bool:
         """Return the value of a boolean filter such as `dangling`, or `default` if the filter is absent.
 
-        Raises Rejected(INVALID), such as `invalid filter 'dangling=[x]'`, if the value is invalid or the key has no
-        value.
+        Raises Rejected(INVALID), such as `invalid filter 'dangling=[x]'`, unless the key has exactly one value, and
+        that is a boolean.
         """
         if key not in self.values:
             return default
@@ -127,7 +124,7 @@ def parse(text: str) -> Filters:
     """Parse the JSON of a request's `filters` parameter; "" means no filters.
 
     Both `{"label":["a=b"]}` and `{"label":{"a=b":true}}` are accepted. Raises Rejected(INVALID) `invalid filter` if the
-    text is malformed or has too many values.
+    text is malformed, has too many values, or the regular expressions of `name` are too large.
     """
     if not text:
         return NO_FILTERS

@@ -1,4 +1,4 @@
-"""Warns in advance of named volumes that `docker undo` could not restore after a removal, because of their size."""
+"""Warns in advance of named volumes that `docker undo` could not restore after a removal, such as large ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MARGIN_SHARE_MIN = 0.01
 
 
 class VolumeSizeWatch:
-    """Tracks which volumes are larger than `max-size`, the limit on the data that is kept for `docker undo`.
+    """Tracks which named volumes are larger than `max-size`, the limit on the data that is kept for `docker undo`.
 
     Measuring reads whole directory trees, which is too slow for `docker info`, so it runs in the background. To avoid
     needless work, this class adds up how much the disk's free space changes, in either direction. It measures again

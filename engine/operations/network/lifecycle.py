@@ -1,8 +1,8 @@
 """Creates, finds, lists and removes networks: those of this node, and on a manager also those of the swarm.
 
 Subnets must not overlap. The event log checks rules for one network at a time, so it cannot enforce that. Therefore one
-lock is held from choosing a subnet until the new network is recorded. The same lock ensures that a configuration
-network (`--config-only`) is not removed while another network starts to use it.
+lock is held from choosing a local network's subnet until that network is recorded. The same lock ensures that a
+configuration network (`--config-only`) is not removed while another local network starts to use it.
 """
 
 from __future__ import annotations
@@ -220,11 +220,11 @@ class NetworkOperations:
         requester: Cause | None = None,
         prune_check: Callable[[], None] | None = None,
     ) -> None:
-        """Remove a network, and wait until its bridge is deleted.
+        """Remove a network; for a local one, also wait until the removal is complete.
 
-        If a reactor removes the network on behalf of a user, `requester` is that user's request, to which `docker undo`
-        attributes the removal. A prune passes `prune_check`, which runs in the commit and raises if the network has
-        come into use.
+        If a rollback removes the network, `requester` is the user's request, to which `docker undo` attributes the
+        removal. A prune passes `prune_check`, which runs in the commit and raises if the network has come into use.
+        Both are ignored for a swarm network.
         """
         if state.settings.of_swarm:
             await (await self._swarm.networks()).remove(state.network_id, cause)

@@ -26,8 +26,8 @@ async def swarm_endpoints(
 ) -> dict[str, EndpointConfig]:
     """Attach a container to a network of the swarm, and return the endpoints to use instead of `config`.
 
-    The result is keyed by network, and is empty if the swarm has no such network. The attachment is entered into
-    `stack`. The caller must record the endpoints for the container before it closes that stack.
+    The result is keyed by network. It is empty if `network` is a local network, or the swarm has no such network. The
+    attachment is entered into `stack`. The caller must record the container's endpoints before it closes that stack.
 
     Raises:
         Rejected: The swarm refused the attachment.

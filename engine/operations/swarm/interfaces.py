@@ -1,4 +1,4 @@
-"""The interfaces through which operations use the swarm. The reactors, one layer above, implement them."""
+"""The interfaces through which operations use the swarm. They are implemented in engine/swarm/."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class SwarmManager(Protocol):
         ...
 
     async def refresh_for_client(self) -> bool:
-        """Like `refresh`, but a manager that has just started first finds out whether it was removed from the swarm."""
+        """Like `refresh`, but keep trying while this manager has only just started and knows of no `exclusion`."""
         ...
 
     async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...

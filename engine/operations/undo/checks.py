@@ -186,10 +186,10 @@ class HostChecks:
         return warnings
 
     async def without_second_writers(self, selection: Selection, leaving: Collection[str]) -> Selection:
-        """Return the selection, changed so that no restored container starts on data that a newer one can write to.
+        """Return the selection, changed so that no restored container writes where a newer, running one can write.
 
-        Such a container is restored, but stays stopped, also at later boots. Two writers could corrupt a volume or
-        folder: the two containers have never run together, and a database's lock file does not work across containers.
+        Such a container is restored, but stays stopped, also at later boots, because two writers could corrupt a volume
+        or folder. Binds of single files, such as sockets, may be shared.
         `leaving` has the ids of the containers that the undo removes, which do not count as writers.
         """
         records = []

@@ -1,6 +1,6 @@
 """Handles the requests of `docker undo`: it lists removed objects, restores them, or deletes them for good.
 
-A restore checks everything first, and then appends one transaction. Reactors complete it, also after a crash.
+A restore is checked first, and then recorded in one transaction. It is completed in the background, also after a crash.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         removal: The removal that the user has chosen.
         records: The undo records that were restored or forgotten.
-        sizes: The bytes on disk of those records.
+        sizes: The bytes on disk of undo records, by record id, as they were before the undo.
         warnings: Messages about what was left out, or has changed outside the engine.
         errors: Messages about objects that are restored in the log, but failed to start or to be set up on the host.
         registries: The host names of the registries from which images may have to be pulled.
@@ -133,8 +133,9 @@ class UndoOperations:
         """Restore one removed object, or all that one command has removed, and start the containers that were running.
 
         `new_name` restores a single object under another name. If the subnet of a network was chosen automatically and
-        is now in use, the network gets a new one. With a `remover` (`--replace`), existing objects that have the same
-        names are removed first. `credentials` has a login for each registry, in case images must be pulled again.
+        is now in use, the network gets a new one, unless a restored container has a static address on it. With a
+        `remover` (`--replace`), existing objects that have the same names are removed first. `credentials` has logins
+        by registry, in case images must be pulled again.
         """
         if not self._settings.config.undo.enabled:
             raise Rejected(Reason.NOT_IMPLEMENTED, 'undo is turned off by "undo" in daemon.json')

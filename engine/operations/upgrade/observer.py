@@ -68,7 +68,7 @@ class ProjectObserver:
     async def observe(self, project: str) -> list[Observation]:
         """Return the current state and listening ports of each container of a Compose project.
 
-        The containers of `pre_start` hooks are included. All states are read at the same moment.
+        The containers of `pre_start` hooks are included, without ports. All states are read at the same moment.
         """
         views = self._store.views
         ports = {state.container_id: await self._ports_of(state) for state in self.containers(project)}
@@ -92,7 +92,7 @@ class ProjectObserver:
         return [member_of(observation, self.steady_since_ns(), self._store.views) for observation in observations]
 
     async def settle(self, project: str, say: Say) -> None:
-        """Wait until a project's containers have finished starting.
+        """Wait until a project's containers have finished starting, have exited, or have taken too long.
 
         An upgrade first notes how well each container works, to compare the new version with that. A container that is
         still starting would be misjudged.
@@ -121,7 +121,7 @@ class ProjectObserver:
         """Forward the stop signal of each of these containers to the programs that its shell runs, until cancelled.
 
         A shell as PID 1 often does not forward signals, so its program is killed after the stop timeout and loses what
-        it had only in memory. That matters because an upgrade also stops services that do not change.
+        it had only in memory. That matters because an upgrade may also stop services that do not change.
         """
         pending = set(container_ids)
         while True:

@@ -92,8 +92,8 @@ class UpgradePlanner:
     async def check(self, run: Run, cause: Cause) -> Coverage:
         """Check before an upgrade that its snapshot could be taken, and that a rollback would succeed.
 
-        Return what the snapshot would include. The result's `refusals` has every reason not to begin the upgrade. With
-        `--no-rollback`, the rollback is not checked.
+        Return what the snapshot would include. The result's `refusals` lists the reasons not to begin the upgrade.
+        With `--no-rollback`, the rollback is not checked.
         """
         plan = run.plan
         coverage = await self._survey.coverage(run.facts.mounts, run.facts.covered, plan.containers, run.request.files)

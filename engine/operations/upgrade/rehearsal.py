@@ -1,6 +1,6 @@
 """Checks whether a rollback would succeed, without changing anything.
 
-This is done before an upgrade begins, and again before `docker rollback`.
+This is done before an upgrade begins (unless it has `--no-rollback`), and before `docker rollback` reverts one.
 """
 
 from __future__ import annotations

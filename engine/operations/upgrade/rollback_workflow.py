@@ -1,8 +1,10 @@
 """Performs rollbacks. If the old containers or their data cannot be restored, it brings the newer ones back.
 
-Each step is planned from the present state, so after a crash all steps are run again. The snapshots are copied before
-anything is stopped. The data is exchanged after the newer containers are removed and before the older ones are
-restored. So a restart policy can never start one version on the other version's data.
+Each step is planned from the present state, so a rollback can continue after a crash.
+
+If the data is rolled back too, the snapshots are copied before the rollback stops anything. The data is exchanged after
+the newer containers are removed and before the older ones are restored, so that a restart policy does not start one
+version on the other version's data.
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ class RollbackOperations:
     async def roll_back(
         self, name: str, options: RollbackOptions, cause: Cause, credentials: Mapping[str, Credentials]
     ) -> RollbackResult:
-        """Return a project to its state before an upgrade, and wait until the rollback has ended.
+        """Bring back the containers that a project had before an upgrade, and wait until the rollback has ended.
 
         If the request is refused, the project is unchanged. A rollback that fails later says so in the result's
         outcome.
