@@ -238,7 +238,10 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         return self.options if self.mount_options is None else self.mount_options
 
     def opened(self, decrypt: Decrypt) -> VolumeState:
-        """Return the state with its secret driver options decrypted. Never write the result to the event log."""
+        """Return the state with its secret driver options decrypted.
+
+        If they cannot be decrypted, the placeholders stay. Never write the result to the event log.
+        """
         if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
         secrets = msgspec.json.decode(plaintext, type=VolumeSecrets)

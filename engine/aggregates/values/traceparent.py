@@ -12,7 +12,7 @@ _HEADER = r"[0-9a-f]{2}-(?P<trace>[0-9a-f]{32})-(?P<span>[0-9a-f]{16})-(?P<flags
 def traceparent(text: str) -> regexp.Match | None:
     """Parse the value of a W3C `traceparent` header, or return None if it is invalid.
 
-    The match has the groups `trace`, `span` and `flags`, all in hexadecimal.
+    The match has the groups `trace`, `span` and `flags`, all in hexadecimal. Any text after the flags is ignored.
     """
     match = regexp.match(_HEADER, text) if text else None
     return match if match and int(match["trace"], 16) and int(match["span"], 16) else None

@@ -21,10 +21,11 @@ class ExitCode(enum.IntEnum):
 
 
 class Baseline(enum.Enum):
-    """How well a container worked before an upgrade. The upgrade is kept only if its service works at least as well.
+    """How well a container worked before an upgrade.
 
-    SUCCEEDED and FAILED mean that the container had exited on its own. CRASHING means that its restart policy kept
-    restarting it.
+    The check after the upgrade compares its service with this. SUCCEEDED means that the container had exited on its own
+    with code 0, and FAILED that it was down after a failure. CRASHING means that it had recently been restarted by its
+    restart policy, or was about to be.
     """
 
     WORKING = "working"
@@ -80,7 +81,8 @@ class Version(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         service: The service's name in the Compose file.
-        settings: A hash of the service's settings, its number of replicas and the settings of its networks.
+        settings: A hash of the service's settings, its number of replicas, the settings of its networks and the sources
+            of its mounts.
         images: Maps each image name in the Compose file to an image id. This includes the service's own image, and the
             images of its mounts and hooks.
         digests: Maps registry digests to those image ids. A digest still identifies an image after its local removal.
@@ -110,13 +112,15 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Omission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An update that `docker upgrade` skips, or a reason why it refuses to update anything.
+    """A shortcoming that a run of `docker upgrade` reports.
+
+    Examples are a skipped update, a reason to refuse all updates, and a container that was killed before a snapshot.
 
     Attributes:
         key: Identifies the reason across runs, such as `held web`, so that users are notified of it only once.
-        text: What is not updated, and why. It is a sentence without its full stop.
-        advice: What the user can do, as full sentences; "" if it is enough to wait.
-        is_warning: The engine also reports the omission as a warning: a `Condition` of the kind `upgrade`.
+        text: What is wrong, as a sentence without its full stop.
+        advice: What the user can do, as full sentences, or "".
+        is_warning: The omission is a reason to raise a warning: a `Condition` of the kind `upgrade`.
     """
 
     key: str
@@ -160,11 +164,12 @@ class Breakage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         cause: What does not work, as a sentence without its full stop.
         remedy: What to do, as full sentences.
-        container_ids: The failed containers. The error ends when a client has removed or replaced them all.
+        container_ids: The failed containers. The error ends when a client has removed or replaced them all. If none is
+            listed, it ends when the project has no containers left.
         members: Records of the containers that the upgrade checks, as they were before the failure. The error also ends
             when their services work again.
-        number: The number of the first upgrade that failed and was not rolled back; 0 if it is the old version that has
-            failed.
+        number: The number of the first upgrade that failed and was not rolled back; 0 if the error refers to no such
+            upgrade, as when the old version has failed.
     """
 
     cause: str

@@ -118,7 +118,7 @@ class Action(enum.Enum):
     """The kind of outgoing traffic that an `Attempt` counts.
 
     Attributes:
-        REFUSED: The container tried to reach a destination that is not in its list.
+        REFUSED: The container tried to reach a destination that its policy does not allow.
         LOOKUP: The container tried to look up a name that is not in its list. Allowed look-ups are not counted.
         REACHED: The container sent to a destination while its traffic was recorded.
     """
@@ -262,14 +262,14 @@ def is_news(known: Sequence[Attempt], increased: Sequence[Attempt]) -> bool:
 def learned_list(attempts: Iterable[Attempt]) -> str:
     """Turn a container's recorded traffic into a value for `egress=` that allows the destinations that it reached.
 
-    The result is "" if it reached none.
+    Targets beyond `TARGETS_MAX` are missing, because they were only counted. The result is "" if it reached none.
     """
     reached = (attempt.target for attempt in attempts if attempt.action is Action.REACHED and attempt.target)
     return ",".join(sorted({target.removesuffix("/udp") for target in reached}))
 
 
 def summary(attempts: Sequence[Attempt]) -> str:
-    """Describe a container's most frequent outgoing connections and DNS look-ups in one line, for a person."""
+    """Describe a container's highest counters of outgoing traffic in one line, for a person."""
     rest = len(attempts) - _SUMMARY_MAX
     ordered = sorted(attempts, key=lambda attempt: (not attempt.target, -attempt.count, attempt.target))
     sentences = [attempt.sentence for attempt in ordered[:_SUMMARY_MAX]]

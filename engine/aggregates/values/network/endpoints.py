@@ -112,12 +112,12 @@ class PortRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container's request to be on a network.
 
-    Until the container first joins, the network is looked up by `name`, so it may be recreated in between. Afterwards
-    the attachment is bound to that network's id, as in moby (`getNetworkID`).
+    While `network_id` is empty, the network is looked up by `name`, so it may be recreated in between. Joining or
+    connecting to an existing network binds the attachment to that network's id, as in moby (`getNetworkID`).
 
     Attributes:
-        name: The network's name as the user gave it, or else the network's own.
-        network_id: "" until the container has joined.
+        name: The network's own name; or what the user gave, if no such network existed yet.
+        network_id: "" while the attachment is not bound to an id.
         config: The user's settings for the endpoint.
         secrets: The complete `driver_opts`, encrypted. It is set if secret values in `config` were replaced by
             placeholders (see secrets.py).
@@ -131,7 +131,7 @@ class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     def opened(self, decrypt: Decrypt) -> NetworkAttachment:
         """Return this attachment with its secret driver options decrypted.
 
-        The returned value must not be written to the event log.
+        If they cannot be decrypted, the placeholders stay. The returned value must not be written to the event log.
         """
         if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self

@@ -30,7 +30,8 @@ class HoldReason(enum.Enum):
 def labelled_hold_s(labels: Mapping[str, str] | None, default_s: float) -> float | None:
     """Return the number of seconds that a container's label `ishmael.hold-ports` asks for.
 
-    For up to that long, new connections to the container's published ports wait while it is down.
+    For up to that long, new connections to the container's fixed TCP ports on the host can wait while it is replaced
+    or restarted.
 
     Args:
         labels: The container's labels.

@@ -32,7 +32,8 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         gateway: The gateway's IP address; "" if the subnet has no gateway.
-        ip_range: The part of the subnet that addresses are allocated from, or "".
+        ip_range: The part of the subnet from which the engine chooses addresses, or "". A user may request one
+            outside it.
         auxiliary: Reserved addresses by name, which are never allocated.
     """
 

@@ -158,7 +158,7 @@ class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
     external_cas: tuple[ExternalCA, ...] = ()
 
     def check(self) -> None:
-        """Raise Rejected, with swarmkit's message, if a setting is out of range. A value of 0 is always accepted."""
+        """Raise Rejected if a setting is out of range. A value of 0 is always accepted."""
         if self.certificate_expiry_ns and self.certificate_expiry_ns < CERTIFICATE_EXPIRY_MIN_NS:
             raise refused("InvalidArgument", "minimum certificate expiry time is: 1h0m0s")
         if self.heartbeat_period_ns < 0:

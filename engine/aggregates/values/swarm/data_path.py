@@ -116,10 +116,11 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True):
 class DataPath(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that one swarm node needs to exchange container traffic with the others.
 
-    That is a tunnel for each of its overlay networks, and the routing mesh. The default value has neither.
+    That is a tunnel for each of its overlay networks that uses no plugin, and the routing mesh. The default value has
+    neither.
 
     Attributes:
-        peers: The other nodes.
+        peers: The other nodes, except those that have a loopback address or the same address as this one.
         port: The UDP port of VXLAN. WireGuard uses `port` + 1.
     """
 

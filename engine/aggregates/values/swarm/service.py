@@ -455,8 +455,8 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One version of a service's spec as the event log stores it, with its secret values encrypted.
 
-    If a secret value is the same in two revisions of a service, they share one ciphertext. Revisions can therefore be
-    compared without decrypting them.
+    An update reuses the ciphertext of an unchanged environment and of unchanged options, so that these can be compared
+    without decrypting them. That does not apply to `auth`.
 
     Attributes:
         env: The environment, a JSON list.

@@ -1,7 +1,7 @@
 """The two kinds of data that can have snapshots: volumes, and folders of the host.
 
 Requests and events name either kind with a single string: a volume's name or an absolute path. `parse_data` turns that
-string into a `Volume` or a `Folder`, and all other code tells the two apart by type.
+string into a `Volume` or a `Folder`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Keeps secret options of volumes, such as `o=username=u,password=p`, out of the event log. Pure.
 
-An option counts as secret unless this module lists it as public. The log has a placeholder for its value, so that
-validation can still see that the option is set. The complete options are stored beside it, encrypted.
+An option counts as secret unless it is empty, is in `PUBLIC_OPTIONS`, or describes a plain bind mount (`is_bind`). The
+log has a placeholder for a secret value, so that validation can still see that the option is set. The complete options
+are stored beside it, encrypted.
 """
 
 from __future__ import annotations
