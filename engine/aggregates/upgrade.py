@@ -4,7 +4,7 @@ An upgrade is a transaction that the client `docker upgrade` begins explicitly. 
 takes a snapshot of the project's data. In the end the upgrade is either *kept*, so that the new version stays, or
 rolled back to those containers and that snapshot. `TRANSITIONS` lists all states.
 
-Kept upgrades form a stack. `docker rollback` undoes the newest one that has not been undone yet. See
+Kept upgrades form a stack. `docker rollback` normally undoes the newest one that has not been undone yet. See
 docs/internals/design/upgrades.md.
 """
 
@@ -87,7 +87,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def checked_members(self) -> tuple[Member, ...]:
         """The project's old containers, limited to the services that the engine checks after the upgrade.
 
-        This excludes orphans, services of inactive Compose profiles, and stopped services.
+        This excludes, for example, orphans and services of inactive Compose profiles.
         """
         return tuple(member for member in self.members if member.service in self.replicas)
 
@@ -116,8 +116,9 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         cause: A sentence without its full stop, such as "web has exited with code 1".
         services: The services that have failed, beginning with the first one.
-        container_ids: The containers of these services, in the same order.
-        is_interruption: The upgrade was cut short by a client, the engine or the host. The new version may be fine.
+        container_ids: The containers that have failed, in the same order. A failed service may have none.
+        is_interruption: The upgrade was cut short by a client, the engine or the host, so the new version may be fine.
+            An abort with `docker rollback` does not count.
         is_timeout: The first service was still starting when its time was up.
     """
 
@@ -245,7 +246,7 @@ class ForgetProject(UpgradeCommand, frozen=True, kw_only=True):
 class UpgradeBegan(Event, frozen=True, kw_only=True):
     """An upgrade of a Compose project has begun. The client stops the affected services next.
 
-    The project is now locked: only requests that carry this upgrade's token can change it.
+    The project is now locked: requests that create, start, stop or remove its containers need this upgrade's token.
     """
 
     NAME: ClassVar[str] = "upgrade.began"
@@ -269,7 +270,7 @@ class UpgradeApplied(Event, frozen=True, kw_only=True):
 class UpgradeKept(Event, frozen=True, kw_only=True):
     """An upgrade has ended without a rollback. `container_ids` are the project's containers now.
 
-    Either every service works at least as well as before, or the upgrade has failed (`has_failed`) and stays anyway.
+    Either the upgrade has passed the engine's check, or it has failed (`has_failed`) and stays anyway.
     """
 
     NAME: ClassVar[str] = "upgrade.kept"
@@ -293,14 +294,14 @@ class DataRolledBack(Event, frozen=True, kw_only=True):
 
 
 class RollbackAborted(Event, frozen=True, kw_only=True):
-    """The rollback cannot restore the old containers or their data, so the engine brings the newer containers back."""
+    """The rollback cannot restore the old containers or their data, so the engine tries to return to the newer ones."""
 
     NAME: ClassVar[str] = "upgrade.rollback_aborted"
     error: str
 
 
 class RolledBack(Event, frozen=True, kw_only=True):
-    """A rollback has finished. The project has its earlier containers again, and the engine has checked them."""
+    """A rollback has finished. The project has its earlier containers again, which does not mean that they work."""
 
     NAME: ClassVar[str] = "upgrade.rolled_back"
     container_ids: tuple[ContainerID, ...] = ()
@@ -441,7 +442,7 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         open: The upgrade in progress, until it is kept or its rollback has ended.
         kept: The upgrades that ended as kept and have not been dropped, oldest first. This includes those that a user
             has rolled back since.
-        container_ids: The project's containers after the last upgrade or rollback.
+        container_ids: The project's containers after the last upgrade that was kept, or after a later rollback of it.
         unrestored: The number of the upgrade that a user last rolled back, if that rollback restored no data and no
             upgrade was kept since; otherwise 0.
         data_restored_at: When the rollback in progress has exchanged the data, in ns; 0 before that.

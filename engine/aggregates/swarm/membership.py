@@ -29,7 +29,7 @@ NOT_JOINED = "This node is not part of a swarm"
 class AddressRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A node's listen, advertise and data path addresses, as given to `docker swarm init` or `join`.
 
-    Each is an IP address or the name of an interface, with or without a port.
+    Each is an IP address or the name of an interface, or "" if not given. `listen` and `advertise` may have a port.
     """
 
     listen: str = ""
@@ -164,7 +164,8 @@ class ReportSwarmChange(MembershipCommand, frozen=True, kw_only=True):
 
     Attributes:
         position: The event's position in the swarm's log. Reporting it again has no effect.
-        report: A message for people if the event is an automatic rollback of a service; otherwise "".
+        report: A message for people if the event is an automatic rollback of a service and this node is the leader;
+            otherwise "".
     """
 
     position: int
@@ -205,7 +206,7 @@ class MembershipMoved(Event, frozen=True, kw_only=True):
 
 
 class MembershipForked(Event, frozen=True, kw_only=True):
-    """`docker swarm init --force-new-cluster` was run on this node, which becomes the only manager.
+    """This node becomes the only manager, after `--force-new-cluster` or the restore of a swarm from a backup.
 
     Its copy of the swarm's log continues under the new name `history`. It no longer talks to managers that have the log
     under its previous name.
@@ -243,7 +244,7 @@ class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
 class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
     """This manager has begun or finished recovering Raft log entries that it had acknowledged and then lost.
 
-    It does not vote in elections while `recovering` is true.
+    In a swarm with three or more managers, it does not vote in elections while `recovering` is true.
     """
 
     NAME: ClassVar[str] = "membership.recovery_changed"
@@ -260,7 +261,7 @@ class MembershipLogRewound(Event, frozen=True, kw_only=True):
 class MembershipDiskRecovered(Event, frozen=True, kw_only=True):
     """This node's disk was full since `full_at`, and has free space again.
 
-    The full disk is recorded only now, because no event could be written at the time.
+    The full disk is recorded only now, because writing an event can fail while the disk is full.
     """
 
     NAME: ClassVar[str] = "membership.disk_recovered"

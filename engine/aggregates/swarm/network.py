@@ -223,9 +223,9 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
 def unique_names(network: SwarmNetworkState | CreateSwarmNetwork) -> tuple[str, ...]:
     """Return the names that a network reserves: its own name, and `vni/4097` if it has that VXLAN id.
 
-    Reserving the VXLAN id (VNI) detects races. Two requests that were planned on the same state choose the same VNI, so
-    one of them is refused and planned again. This also prevents them from choosing the same subnet, because no network
-    is planned while another one still waits for its plugins.
+    Reserving the VXLAN id (VNI) detects races. Two requests that were planned on the same state choose the same VNI,
+    unless a user has specified one. One of them is then refused and planned again, which also prevents them from
+    getting the same subnet.
     """
     return (network.settings.name, *([f"vni/{network.vni}"] if network.vni else []))
 

@@ -103,7 +103,7 @@ class ReportReplication(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportNodeConditions(NodeCommand, frozen=True, kw_only=True):
-    """Replace a ready node's list of current problems. These problems are too minor to mark the node as down."""
+    """Replace a ready node's list of current problems. This command does not mark the node as down."""
 
     at: int
     conditions: tuple[Condition, ...]

@@ -88,8 +88,9 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         not_before: When it may start.
-        attempts: How often this replica has been restarted, each time as a new task, since the service's spec changed.
-        attempted_at: The times of those restarts, if they are within the restart policy's window.
+        attempts: How often the restart policy has replaced this replica's task. The count starts again when a task is
+            replaced for another reason, such as an update or a lost node.
+        attempted_at: The times of those restarts within the policy's window, if it has a window and `max_attempts`.
         failures: The node and the time of each recent failure of this replica's earlier tasks.
         crashes: How many of its predecessors in a row have ended soon after their start.
     """
@@ -183,7 +184,7 @@ class ReinstateTask(TaskCommand, frozen=True, kw_only=True):
 
 
 class ReportTaskWithdrawn(TaskCommand, frozen=True, kw_only=True):
-    """Report that all nodes have taken a task out of their load balancers, so that it can be stopped.
+    """Report that the ready nodes have taken a task out of their load balancers, so that it can be stopped.
 
     Does nothing unless the task is waiting for that (`TaskState.is_draining`).
     """
@@ -192,7 +193,7 @@ class ReportTaskWithdrawn(TaskCommand, frozen=True, kw_only=True):
 class ReportTask(TaskCommand, frozen=True, kw_only=True):
     """Record the observed status of a swarm task, such as its phase and exit code.
 
-    Does nothing if the report comes from a node other than the task's, is a repeat, or is older than the last one.
+    Does nothing if the task has ended, or if the report is for another node, is a repeat, or is out of date.
 
     Attributes:
         node_id: "" if the task has no node yet.
@@ -247,7 +248,7 @@ class TaskReinstated(Event, frozen=True, kw_only=True):
 
 
 class TaskWithdrawn(Event, frozen=True, kw_only=True):
-    """All nodes have taken the task out of their load balancers, so it may be stopped."""
+    """The ready nodes have taken the task out of their load balancers, so it may be stopped."""
 
     NAME: ClassVar[str] = "task.withdrawn"
     at: int
@@ -347,9 +348,9 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def serves(self) -> bool:
-        """Whether load balancers send the service's connections to this task.
+        """Whether load balancers may send the service's connections to this task.
 
-        They do if the task is running, is not unhealthy, and is not meant to stop.
+        They may if the task is running, is not unhealthy, and is not meant to stop.
         """
         return self.is_wanted and self.is_running and not self.seen.is_unhealthy
 
@@ -374,7 +375,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def slot_number(self) -> int:
-        """The task's replica number, which Docker calls `Slot`. It is 0 for a global service or a global job."""
+        """The number of the task's replica or job completion, which Docker calls `Slot`; 0 in the global modes."""
         return int(self.slot) if len(self.slot) < ID_LENGTH else 0
 
     def name_in(self, service_name: str) -> str:

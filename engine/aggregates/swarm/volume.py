@@ -155,7 +155,7 @@ class ClusterVolumeFailed(Event, frozen=True, kw_only=True):
 
 
 class PublicationChanged(Event, frozen=True, kw_only=True):
-    """The attachment of a cluster volume to a node has begun, changed its state, or ended.
+    """The attachment of a cluster volume to a node has begun, changed, or ended.
 
     `publication` is None if it has ended.
     """

@@ -35,7 +35,7 @@ class ReportConditions(Command, frozen=True, kw_only=True):
 
 
 class ConditionRaised(Event, frozen=True, kw_only=True):
-    """A problem of the engine or its host has appeared, or a known one has a new severity or cause."""
+    """A problem of the engine or its host has appeared, or a known one has a new severity or `revision`."""
 
     NAME: ClassVar[str] = "conditions.raised"
     condition: Condition

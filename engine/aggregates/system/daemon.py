@@ -104,7 +104,7 @@ class ReportDiskFilled(DaemonCommand, frozen=True, kw_only=True):
 
 
 class DiskFilled(Event, frozen=True, kw_only=True):
-    """The disk with the engine's data is full, or nearly full. `largest` lists the biggest containers and volumes."""
+    """The disk with the engine's data is full, or nearly full. `largest` lists what takes up the most space."""
 
     NAME: ClassVar[str] = "daemon.disk_filled"
     at: int

@@ -81,7 +81,7 @@ class PlacementChanged(Event, frozen=True, kw_only=True):
     Attributes:
         path: The folder, relative to the data root.
         placement: How the folder is mounted or linked. None if the engine no longer expects a mount or link there,
-            because the folder's volume was removed, or because a user has confirmed that its disk is gone.
+            because a volume's folder was moved or deleted, or because a user has confirmed that its disk is gone.
     """
 
     NAME: ClassVar[str] = "disk.placement_changed"
@@ -119,7 +119,8 @@ class DiskState(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         freed_bytes: The total size of what the engine has deleted to free space.
-        placements: The folders that are mount points or symbolic links, by their paths relative to the data root.
+        placements: The folders that are expected to be mount points or symbolic links, by their paths relative to the
+            data root.
     """
 
     host: str

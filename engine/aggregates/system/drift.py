@@ -1,7 +1,7 @@
 """Records drift: differences between what the event log says and what exists on the host, such as a missing bridge.
 
-The stream `drift:host` has these differences and their repairs. Only differences that the engine is about to repair are
-recorded; a check alone appends no event.
+The stream `drift:host` has these differences and their repairs. Differences are recorded as part of a repair; a check
+alone appends no event.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class ReportRepaired(DriftCommand, frozen=True, kw_only=True):
 class ReportUnmended(DriftCommand, frozen=True, kw_only=True):
     """Report that a difference between the event log and the host remains.
 
-    Either the repair has failed, or the engine cannot repair this kind of difference.
+    The repair has failed, is not possible, or needs a user's consent. `error` says which.
     """
 
     at: int
@@ -54,7 +54,7 @@ class ReportUnmended(DriftCommand, frozen=True, kw_only=True):
 
 
 class DriftFound(Event, frozen=True, kw_only=True):
-    """The host differs from the event log, for example by a missing bridge. The engine repairs that next."""
+    """The host differs from the event log, for example by a missing bridge."""
 
     NAME: ClassVar[str] = "drift.found"
     at: int
@@ -68,7 +68,7 @@ class DriftRepaired(Event, frozen=True, kw_only=True):
 
 
 class DriftLeft(Event, frozen=True, kw_only=True):
-    """A difference between the event log and the host could not be repaired. `error` says why."""
+    """A difference between the event log and the host was not repaired. `error` says why."""
 
     NAME: ClassVar[str] = "drift.left"
     at: int
@@ -79,7 +79,7 @@ class DriftLeft(Event, frozen=True, kw_only=True):
 class DriftEnded(Event, frozen=True, kw_only=True):
     """These differences between the event log and the host are gone, although no repair was recorded.
 
-    Either somebody else repaired them, or the engine did and crashed before it could record that.
+    For example, somebody else repaired them, or the engine did and crashed before it could record that.
     """
 
     NAME: ClassVar[str] = "drift.ended"

@@ -77,15 +77,15 @@ class ReportImport(Command, frozen=True, kw_only=True):
 class ImportProgressed(Event, frozen=True, kw_only=True):
     """An import from Docker has begun, made progress, or ended.
 
-    Each event carries only what is new. Its lists and maps are merged into the state built from earlier events.
+    An event need not repeat what is already recorded. Its lists and maps are merged into the earlier state.
 
     Attributes:
         unfinished: The `ishmaeld` subcommand that continues the import. "" means that the import has ended, which
             releases all reserved names.
         reserved: Objects that are still to be imported, such as `volume data`. Their names are reserved.
         released: Objects whose names are no longer reserved, because they have been imported or will not be.
-        added: Objects that the import has copied from Docker. A migration may remove such a copy again, as long as the
-            copy has not been used in this engine.
+        added: Objects that the import has copied from Docker, or is about to copy. A migration may remove such a copy
+            again, for example when it gives up.
         imported: Objects whose import is complete, each with the version of the object in Docker; "" if it is unknown.
         left_behind: Objects that stay in Docker's data root with the user's consent.
         runs: How often each container had been started when this was recorded, by id. A higher count later means that
