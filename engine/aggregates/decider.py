@@ -84,9 +84,9 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         actor: The text of an `Actor` (values/actor.py), such as `tls:carol`. Read its parts with `parse_actor`.
-        correlation: Identifies the API request or engine start from which the event follows, directly or through other
-            events.
-        causation: The immediate cause: the position of an earlier event, such as `@412`, or a command.
+        correlation: Groups the events that have the same origin, such as one API request, an engine start or a
+            background job.
+        causation: The immediate cause, such as an earlier event (`@412`) or an API request's method and path, or "".
     """
 
     actor: str

@@ -1,9 +1,9 @@
 """The record of a removed object, from which `docker undo` can restore it. Each record is one stream.
 
-The record is created in the same transaction as the removal, and contains the event that would create the object again.
-As long as the record keeps the object's files, the reactors that complete the removal delete neither these files nor
-the object's encryption key. A record whose files are not kept is still listed until it expires, so that users can see
-what is lost. See docs/internals/design/undo.md.
+The record is created in the same transaction as the removal. If the object can be restored, the record contains the
+event that would create it again. As long as the record keeps the object's files, the reactors that complete the removal
+delete neither these files nor the object's encryption key. A record whose files are not kept can still be listed, so
+that users can see what is lost. See docs/internals/design/undo.md.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ ObjectKey = tuple[ObjectKind, str]
 
 
 class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What `docker undo` needs to restore a removed image, or removed tags of an image that still exists.
+    """What `docker undo` needs to restore a removed image, or removed names of an image that still exists.
 
     Attributes:
         deleted: Whether the image itself was removed.
@@ -99,7 +99,7 @@ class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     At most one of `container`, `network`, `volume` and `image` is set: the one that matches `kind`.
 
     Attributes:
-        key: The object's id, or the name of a volume.
+        key: The id of a container, network or image. For other kinds, the object's name.
         name: The object's name as users write it.
         was_running: The container ran before the command that removed it.
     """
@@ -134,7 +134,7 @@ class KeptCommand(Command, frozen=True, kw_only=True):
 
 
 class KeepObject(KeptCommand, frozen=True, kw_only=True):
-    """Record an object that is being removed, so that `docker undo` can restore it until `until` (ns).
+    """Record an object that is being removed, so that `docker undo` can list or restore it until `until` (ns).
 
     `by` is the request that removes it. If its files are not kept, `lost` says why.
     """
@@ -169,11 +169,11 @@ class ReportKeptDiscarded(KeptCommand, frozen=True, kw_only=True):
 class RestoreKept(KeptCommand, frozen=True, kw_only=True):
     """Mark a removed object as being restored by `docker undo`.
 
-    The same transaction has the commands that create the object again. It is rejected if the object's files were
-    discarded meanwhile.
+    The same transaction has the commands that create the object again. It is rejected if the record is gone, or is
+    already being restored or discarded.
 
     Attributes:
-        needs_files: False for an image whose content is present for another reason.
+        needs_files: Also reject the command if the object's files are no longer kept. False for images.
         stays_stopped: Do not start the container, even if it ran.
     """
 
@@ -192,7 +192,7 @@ class ReportKeptRestored(KeptCommand, frozen=True, kw_only=True):
 
 
 class ObjectKept(Event, frozen=True, kw_only=True):
-    """An object is being removed, and `docker undo` can restore it until `until` (ns).
+    """An object is being removed, and its record for `docker undo` expires at `until` (ns).
 
     Attributes:
         by: The request that removes it.
@@ -247,7 +247,7 @@ class KeptRestoreRequested(Event, frozen=True, kw_only=True):
     If it is a container that was running before its removal, the engine starts it next.
 
     Attributes:
-        stays_stopped: A rollback restores the container, and decides itself whether to start it.
+        stays_stopped: Do not start the container although it ran, for example because a rollback starts it itself.
     """
 
     NAME: ClassVar[str] = "kept.restore_requested"

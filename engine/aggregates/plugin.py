@@ -1,8 +1,8 @@
 """The life cycle of a managed plugin (`docker plugin`): it is installed, configured, enabled, upgraded and removed.
 
-The engine acts first and records afterwards: it writes a plugin's files completely before an event refers to them, and
-waits until a plugin listens before recording it as enabled. So there are no intent events. A crash can only leave files
-or a process that the log does not know, and the next engine start removes those.
+The engine writes a plugin's files completely before an event refers to them, and waits until a plugin listens before
+recording it as enabled. To disable or remove a plugin, it records the event first. So there are no intent events. A
+crash can only leave files or a process that the log does not know, and the next engine start removes those.
 """
 
 from __future__ import annotations

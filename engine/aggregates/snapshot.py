@@ -11,6 +11,8 @@ copied to the new snapshot, and then the folder is overwritten from the source. 
 more and overwritten again. After a failure it is not overwritten again, because somebody may be repairing it by hand.
 It stays held until a user abandons the restore or requests another one. A volume whose directory is a mount point or a
 symbolic link is also restored in place, because a swap would move the mount or link away.
+
+If the user discards the current data, a restore saves nothing, and overwrites an existing volume in place.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ class ProjectData(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         sources: All volumes and folders that got a snapshot together.
-        images: The image of each service, as `REPOSITORY@DIGEST`, or as its id if no registry has it.
+        images: The image of each service, as `REPOSITORY@DIGEST`, or as its id if it has no repository digest.
     """
 
     name: str
@@ -102,7 +104,7 @@ class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
-    """Keep containers from starting on the volume that is being copied, so that its files do not change.
+    """Keep containers from starting on a volume or folder that is being copied, or restored in place.
 
     The same transaction pauses the running containers that are listed in `paused`.
     """
@@ -112,7 +114,7 @@ class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class ReportSourceReleased(SnapshotCommand, frozen=True, kw_only=True):
-    """Report that the containers that were paused for a snapshot or a restore are running again."""
+    """Report that the containers that were paused for a snapshot or a restore are no longer paused."""
 
 
 class ReportSnapshotCreated(SnapshotCommand, frozen=True, kw_only=True):
@@ -127,7 +129,7 @@ class ReportSnapshotFailed(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
-    """Complete a restore or a clone by exchanging the volume's files with the copy that was prepared for it.
+    """Request the last step of a restore or a clone, which swaps or overwrites the files of the volume or folder.
 
     Attributes:
         size_bytes: The size of the volume's present files.
@@ -186,7 +188,7 @@ class SnapshotRequested(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSourceHeld(Event, frozen=True, kw_only=True):
-    """The volume or folder that is being copied is frozen for the last pass of the copy.
+    """A volume or folder is frozen for the last pass of a copy, or for a restore in place.
 
     The containers in `paused` are paused, and no other container may start on it.
     """
@@ -225,7 +227,10 @@ class SnapshotSwapRequested(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapped(Event, frozen=True, kw_only=True):
-    """A restore or a clone has replaced the volume's files. The snapshot now has the volume's former files."""
+    """A restore or a clone has replaced the files of the volume or folder.
+
+    If the former files are kept, the snapshot now has them. Otherwise the snapshot is removed.
+    """
 
     NAME: ClassVar[str] = "snapshot.swapped"
 
@@ -240,7 +245,7 @@ class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
 class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
     """A failed restore was given up, so containers can start on its volume or folder again.
 
-    That happens when the snapshot that it restored from is removed, or when another restore begins.
+    That happens when the snapshot that it restored from is removed, or when another restore replaces the data.
     """
 
     NAME: ClassVar[str] = "snapshot.swap_abandoned"
@@ -294,7 +299,8 @@ SnapshotCommands = (
 class SnapshotStatus(enum.Enum):
     """The status of a snapshot.
 
-    ABANDONED means that the copy failed while container starts on the source were blocked, and that they still are.
+    ABANDONED means that the copy failed while its source was held. The containers that were paused for it must still
+    be unpaused.
     """
 
     ABSENT = "absent"

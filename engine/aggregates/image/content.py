@@ -1,7 +1,7 @@
 """Records which unused blobs and layers the garbage collection has deleted from the image store.
 
-All these events are in one stream. It does not record what is in use: `used` computes that from images, containers and
-running or interrupted transfers. Content that is deleted together with an image is recorded by `image.removed`.
+All these events are in one stream. It does not record what is in use. `used` computes what images, containers and
+running or interrupted transfers need. Content that is deleted together with an image is recorded by `image.removed`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class ContentDiscarded(Event, frozen=True, kw_only=True):
 
 
 class ContentState(msgspec.Struct, frozen=True, kw_only=True):
-    """Totals for the image store: the garbage collections that deleted something, and the blobs and layers deleted."""
+    """Counts the garbage collections that deleted something, and the blobs and layers that they deleted."""
 
     key: str
     collections: int = 0

@@ -2,10 +2,10 @@
 
 The events hold only the data that image lists and deciders need. The full configuration, which includes the
 environment, stays in its blob. There are no reference counts: the layers and blobs that may be deleted are computed
-from all images and containers.
+from what is still in use, for example by images and containers.
 
 Names (name.py) and manifests (manifest.py) have their own streams. The tag events in this stream only record the
-image's history.
+image's history, except for those of versions up to 0.5 (legacy.py).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ FAILED_STEP = "failed-step"
 
 
 class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """One layer of an image. `blob` is its archive as received, and `size` is its unpacked size in bytes."""
+    """One layer of an image. `blob` is its stored archive, and `size` is its unpacked size in bytes."""
 
     diff_id: DiffID
     chain_id: ChainID
@@ -163,7 +163,7 @@ class RecordSignature(ImageCommand, frozen=True, kw_only=True):
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
-    """Record that a locally made layer was compressed for a push.
+    """Record that an uncompressed layer now also has a compressed blob, which pushes can use.
 
     `layer` is the digest of the uncompressed blob, and `blob` describes the compressed one.
     """
@@ -406,7 +406,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
             when the image is tagged or built again.
         compressed: The compressed blobs that were made for pushes, by the digest of the uncompressed layer.
         sources: All repository digests that the image ever had.
-        builds: The references and times of its builds, oldest first.
+        builds: The references and times of its first and its newest builds (`BUILDS_KEPT`), oldest first.
         bases: For each reference and platform, the last time that a build fetched this image as its base image.
         signatures: The latest verified signature for each repository and signer.
         origin: The operation that added the image, such as `pull`, `load` or `build`. It may be "" for an image from an
@@ -459,7 +459,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
 def with_blobs(layers: Sequence[ImageLayer], blobs: Sequence[Descriptor]) -> tuple[ImageLayer, ...]:
     """Return the layers with each one's blob replaced by the matching entry of `blobs`.
 
-    The new blobs hold the same files in another compression, such as zstd instead of gzip.
+    The new blobs hold the same files, possibly in another compression, such as zstd instead of gzip.
     """
     return tuple(replace(layer, blob=blob) for layer, blob in zip(layers, blobs, strict=True))
 

@@ -55,7 +55,7 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         documents: The manifests and indexes that were recorded together, by the digest of the top index or manifest.
         platforms: The image's platform by the digest of an additional manifest, if it differs from the platform with
             which the image was first added.
-        blobs: All blobs that those events have named.
+        blobs: The blobs that these records protect from garbage collection.
     """
 
     names: Mapping[str, Target] = {}

@@ -1,6 +1,6 @@
 """A manifest or an index in the blob store: one stream for each digest.
 
-A manifest or index is recorded once, with the blobs or manifests that it lists. It stays until the last of its images
+A manifest or index is recorded with the blobs or manifests that it lists. It stays until the last of its images
 is deleted, or until a prune finds that no image name refers to it.
 """
 
@@ -26,7 +26,7 @@ class RecordManifest(Command, frozen=True, kw_only=True):
 
 
 class RecordIndex(Command, frozen=True, kw_only=True):
-    """Record a multi-platform index that is in the blob store. Does nothing if all its entries are recorded."""
+    """Record an image index that is in the blob store. Does nothing if all its entries are recorded."""
 
     index: StoredIndex
 
@@ -53,7 +53,7 @@ class ManifestRecorded(Event, frozen=True, kw_only=True):
 
 
 class IndexRecorded(Event, frozen=True, kw_only=True):
-    """A multi-platform index is now in the blob store, together with at least one of the images that it lists."""
+    """An image index is now in the blob store, together with at least one of the images that it lists."""
 
     NAME: ClassVar[str] = "manifest.index_recorded"
     index: StoredIndex

@@ -29,7 +29,7 @@ class GrantCommand(Command, frozen=True, kw_only=True):
 
 
 class RecordGrant(GrantCommand, frozen=True, kw_only=True):
-    """Record that a network or IPAM plugin has allocated a resource, such as an address pool or an address.
+    """Record a resource that a network or IPAM plugin has allocated, or is about to be asked to create.
 
     `pool_id` is the plugin's own id for a pool. It may change when the pool is requested again.
     """
@@ -38,9 +38,9 @@ class RecordGrant(GrantCommand, frozen=True, kw_only=True):
 
 
 class ReportGrantReleased(GrantCommand, frozen=True, kw_only=True):
-    """Report that a resource, such as an address, was returned to the plugin that allocated it.
+    """Report that the engine no longer holds a plugin's resource, such as an address.
 
-    If the plugin has not confirmed the release, `error` says why.
+    If the plugin has not confirmed the release, or has never created the resource, `error` says why.
     """
 
     error: str = ""

@@ -87,7 +87,10 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return public, b"" if public == self else msgspec.json.encode((self.ipam_options or {}, self.options))
 
     def opened(self, decrypt: Decrypt) -> NetworkSettings:
-        """Return the settings with their secret options decrypted. Never write the result to the event log."""
+        """Return the settings with their secret options decrypted, or unchanged if they cannot be decrypted.
+
+        Never write the result to the event log.
+        """
         if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
         ipam_options, options = msgspec.json.decode(plaintext, type=tuple[dict[str, str], dict[str, str]])
@@ -173,12 +176,13 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
     Attributes:
         address: The IPv4 address that the user has requested, or "".
         ipv6_address: The IPv6 address that the user has requested, or "".
-        seed: Random bytes for the MAC address, used if none can be derived from an address.
+        seed: Random bytes for the MAC address, used if no free one can be derived from an IP address.
         ipv6: Whether the container has IPv6.
         preferred: Addresses to try first, if the user has requested none.
         roles: The names that identify the container's predecessors (`ContainerState.roles`), such as `shop/web/1`. If
             no preferred address is free, the container gets the address that a predecessor has released.
-        avoided: The addresses that stopped containers had last. They are allocated only if no other address is free.
+        avoided: The addresses that stopped containers had last. Unless `preferred` or `roles` selects one of them, they
+            are allocated only if no other address is free.
         avoided_roles: The `roles` of other containers that have not run yet. Each may want the address of the container
             that it replaces, so those addresses are treated like `avoided`.
     """

@@ -1,8 +1,8 @@
 """Records which container has reserved which published port of the host.
 
-All reservations are in one event stream, so two containers cannot get the same port. A container holds its ports from
-the request to start it until it exits. This aggregate does not know whether another process of the host listens on a
-port: the network driver finds out when it binds.
+All reservations are in one event stream, so two containers cannot get the same port on the same address. A container
+holds its ports from the request to start it until it exits. This aggregate does not know whether another process of the
+host listens on a port: the network driver finds out when it binds.
 """
 
 from __future__ import annotations

@@ -94,7 +94,7 @@ class ReportLeader(ClusterCommand, frozen=True, kw_only=True):
 
 
 class ReportForked(ClusterCommand, frozen=True, kw_only=True):
-    """Report that `docker swarm init --force-new-cluster` has made one manager the only one.
+    """Report that `swarm init --force-new-cluster` or `ishmaeld restore-swarm` has made one manager the only one.
 
     That manager continues the swarm's log from its own copy. This branch of the log is called a history.
 
@@ -194,7 +194,7 @@ class ClusterLed(Event, frozen=True, kw_only=True):
 
 
 class ClusterForked(Event, frozen=True, kw_only=True):
-    """`docker swarm init --force-new-cluster` has made one manager the only one.
+    """`docker swarm init --force-new-cluster` or `ishmaeld restore-swarm` has made one manager the only one.
 
     Its copy of the swarm's log continues under the new name `history`. Managers that still have the log under its
     previous name are refused from now on.
@@ -250,8 +250,8 @@ class SwarmState(msgspec.Struct, frozen=True, kw_only=True):
         root: None before the swarm is created.
         next_root: Set during a rotation.
         managers: The nodes that should be managers.
-        history: The name of the log's current branch. Each `--force-new-cluster` begins a branch with a new name. It is
-            "" if that has never happened.
+        history: The name of the log's current branch. Each `--force-new-cluster` or `ishmaeld restore-swarm` begins a
+            branch with a new name. It is "" if that has never happened.
         term: The term in which the current leader was elected.
         protocol: The swarm's protocol version. It is raised when all nodes support a higher one, and never lowered.
     """
