@@ -87,7 +87,7 @@ class ResetBackups(BackupCommand, frozen=True, kw_only=True):
 class BackupsWatched(Event, frozen=True, kw_only=True):
     """The engine now expects a backup every `every_ns` nanoseconds.
 
-    It reports a problem if no backup succeeds for twice that time.
+    It reports a problem if no backup succeeds for twice that time, unless the project has no containers.
     """
 
     NAME: ClassVar[str] = "backup.watched"
@@ -100,7 +100,8 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
 
     Attributes:
         backup_id: The id of restic's snapshot of the backup's index.
-        mount_points: The host's mount points at, above or below each saved folder. If one is gone, backups fail.
+        mount_points: The host's mount points at, above or below each saved folder. If one is gone, a later backup of
+            that folder fails, unless it excludes the mount point.
     """
 
     NAME: ClassVar[str] = "backup.succeeded"
@@ -118,7 +119,7 @@ class BackupFailed(Event, frozen=True, kw_only=True):
 class RestoreProgressed(Event, frozen=True, kw_only=True):
     """A restore from a backup has begun, or has written more data.
 
-    The project can get no containers until the restore has ended.
+    Until the restore has ended, other clients' requests to create a container in the project are refused.
     """
 
     NAME: ClassVar[str] = "backup.restore_progressed"
@@ -219,7 +220,8 @@ def _restore(state: BackupState, key: str) -> Restore:
 def unfinished_restore(project: str) -> str:
     """Return the error message for a project whose restore from a backup has not finished.
 
-    Such a project can get no containers and no new backup. The message says how to finish or cancel the restore.
+    It is used to refuse a new backup, or a container that is not created by the restore itself. The message says how to
+    finish or cancel the restore.
     """
     remedy = f"run `docker backup restore` again as before, or give it up with `docker backup reset {project}`"
     return f"the restore of the project {project} has not finished: {remedy}"

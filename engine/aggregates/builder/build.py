@@ -1,8 +1,8 @@
 """A build: its request, its steps with their inputs, and its outcome.
 
 The result of a step is cached beyond its build: a later step with the same cache key reuses it
-(engine/projections/steps.py). Progress and output are not recorded as events. The log has only the names of build
-arguments, never their values, because users pass secrets in them.
+(engine/projections/steps.py). Progress and output are not recorded as events. Users pass secrets in build arguments, so
+the recorded options omit their values. Short values can still appear in the names of steps and in errors.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         key: The cache key. It is computed from the step's operation and from its inputs.
         operation: The digest of the operation, which is one ingredient of the key.
-        inputs: The other ingredients of the key, one for each input. Each covers only the files that the step read.
+        inputs: The other ingredients of the key. There is one for each input, which covers the paths in `files`. A step
+            that runs a process has one more if the build sets a network mode.
         files: The paths that the step read of each input; "" for one that was used as a whole.
         parts: The ids of the file system snapshots that the step wrote itself. The first has the same id as the step's
             process.
@@ -127,7 +128,7 @@ class BeginBuild(BuildCommand, frozen=True, kw_only=True):
 class BeginStep(BuildCommand, frozen=True, kw_only=True):
     """Start a build step.
 
-    `part` is the id of the file system snapshot that the step writes. The step's process has the same id.
+    `part` is the id of the step's first file system snapshot. If the step runs a process, that has the same id.
     """
 
     part: str
@@ -203,9 +204,9 @@ class BuildFilesChanged(Event, frozen=True, kw_only=True):
 
 
 class BuildStepStarted(Event, frozen=True, kw_only=True):
-    """The builder is about to execute a step that has side effects, such as running a process.
+    """The builder is about to execute a step, for example to run a process or to copy files.
 
-    `part` is the id of the file system snapshot that the step writes.
+    `part` is the id of the step's first file system snapshot.
     """
 
     NAME: ClassVar[str] = "build.step_started"
@@ -237,8 +238,8 @@ class BuildStepFailed(Event, frozen=True, kw_only=True):
 class BuildEgressCounted(Event, frozen=True, kw_only=True):
     """The builder's allow-list for outgoing traffic has refused or recorded connections of a build step.
 
-    `part` identifies the step. It is the id of the step's file system snapshot, or for a download the digest of the
-    source.
+    `part` identifies the step. It is the id of the step's first file system snapshot, or for a download the digest of
+    the source.
     """
 
     NAME: ClassVar[str] = "build.egress_counted"
@@ -290,7 +291,7 @@ class BuildStatus(enum.Enum):
 
 
 class BuildState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a build. `running` has the ids of the file system snapshots that its steps are writing now."""
+    """The state of a build. `running` has the id of the first file system snapshot of each step that runs now."""
 
     build_id: str
     status: BuildStatus = BuildStatus.ABSENT

@@ -2,7 +2,7 @@
 
 The engine starts containers at boot, delays starts until dependencies are ready, restarts unhealthy containers, and
 enforces limits. Each command names the run of the container that it is about, and produces no events if the container
-has changed since the engine made the decision.
+has been started again since, or if the action no longer applies.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ def _stop_timed_out(state: ContainerState, command: c.StopTimedOut) -> tuple[Eve
 def can_lose_network(state: ContainerState) -> bool:
     """Return whether a running container still shares the network of another one (`--network container:OTHER`).
 
-    The result is false once the engine has recorded that this network was lost because OTHER exited.
+    The result is false once the engine has recorded that this network was lost because OTHER exited. It is also
+    false if OTHER uses the host's network.
     """
     return state.shared_network is not None and state.status in ALIVE and not state.network_lost_at
 
@@ -109,7 +110,7 @@ def failing_since(state: ContainerState) -> int:
 
 
 def earlier_unhealthy_restarts(state: ContainerState) -> int:
-    """Return how many times in a row the engine has restarted a container because it was unhealthy.
+    """Return how many times in a row the engine has restarted a container that was unhealthy or lost its network.
 
     The count is 0 again if the current run lasted ten minutes (`STEADY_HEALTH_NS`) before it began to fail.
     """

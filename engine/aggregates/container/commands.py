@@ -92,8 +92,8 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
     """Start a container.
 
     Attributes:
-        networks: The container's complete list of networks, with their ids. It is set only if the ids of some networks
-            were unknown until now.
+        networks: The container's complete list of networks, with their ids. It is set only if it differs from the
+            recorded list, for example because a network's id was unknown until now.
     """
 
     at: int
@@ -106,7 +106,7 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ScheduleStartAtBoot(ContainerCommand, frozen=True, kw_only=True):
-    """Schedule the start of an exited container by its restart policy, when the engine boots.
+    """Schedule the start of an exited container that the engine must start again when it boots.
 
     The start then waits until the container's dependencies are ready.
     """
@@ -171,7 +171,7 @@ class ReportNetworkLost(ContainerCommand, frozen=True, kw_only=True):
 
 
 class DeferUnhealthyRestart(ContainerCommand, frozen=True, kw_only=True):
-    """Postpone the restart of an unhealthy container.
+    """Postpone the restart of a container that is unhealthy, or has lost the network that it shared with another.
 
     The restart waits while the containers in `dependencies` are failing too. If there are none, it is due at `due_at`
     (ns).
@@ -241,7 +241,7 @@ class RestartContainer(ContainerCommand, frozen=True, kw_only=True):
     """Stop a container if it is running, and then start it.
 
     The container gets `signal` first, and SIGKILL at `deadline` (ns; 0 for never). `networks` is its complete list of
-    networks, and is set only if the ids of some networks were unknown until now.
+    networks, and is set only if that differs from the recorded list.
     """
 
     at: int
@@ -390,7 +390,7 @@ class NoteContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RequireRunning(ContainerCommand, frozen=True, kw_only=True):
-    """Refuse the transaction unless the container runs. Appends no event.
+    """Refuse the transaction unless the container runs and is not paused. Appends no event.
 
     Add it to a transaction that changes another object, if the change is valid only while this container runs.
 
@@ -492,7 +492,7 @@ class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
-    """Report that the engine keeps a container's host ports open while it is stopping, stopped or restarting.
+    """Report that the engine keeps a container's fixed TCP ports open while it is stopping, stopped or restarting.
 
     Until `until` (ns), new TCP connections wait for the next container on the port instead of being refused.
     """

@@ -1,9 +1,9 @@
 """The events of a container.
 
-The name under which an event is stored never changes. To change its fields, raise its `SCHEMA` and add an upcaster, a
-function that converts old records.
+The name under which an event is stored never changes. If a change of its fields does not fit old records, raise its
+`SCHEMA` and add an upcaster, a function that converts them.
 
-An event named `...Requested` records an intent, and is written before the engine acts. The others record outcomes.
+An event named `...Requested` records an intent, and is written before the engine acts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from engine.aggregates.values.network.port_holds import HoldReason
 class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A summary of a container's runs before it was removed or imported from Docker.
 
-    A restored or imported container begins with these values. The fields mean the same as in `ContainerState`.
+    A restored or imported container begins with these values. The fields mean the same as in `ContainerState`, where
+    `addresses` is called `last_addresses`.
     """
 
     run: int = 0
@@ -169,7 +170,7 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
     Attributes:
         port_program: The program on the host that was already using a port that the container publishes, such as
             `nginx (pid 412)`.
-        transient: The cause may be temporary (a port in use), so a start by the restart policy is retried.
+        transient: The cause may be temporary, such as a port in use, so a start by the restart policy is retried.
         before_runtime: The start failed before the runtime tried to execute the command. If the container has a
             non-zero exit code from an earlier run, it keeps that code.
     """
@@ -260,7 +261,7 @@ class ContainerFreezeFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerOutOfMemory(Event, frozen=True, kw_only=True):
-    """The kernel has killed a process because of the memory limit.
+    """The kernel has killed a process of the container, because the container or the host ran out of memory.
 
     `count` is the number of such kills since the container started.
     """
@@ -315,9 +316,10 @@ class ContainerExited(Event, frozen=True, kw_only=True):
 
 
 class ContainerStopped(Event, frozen=True, kw_only=True):
-    """The container has exited because a stop was requested. `/events` shows this as `stop`.
+    """A requested stop of the container is complete.
 
-    The event follows `ContainerExited` in the same transaction.
+    If the container was running, the event follows `ContainerExited` in the same transaction. If it was waiting for a
+    restart, a stop or a kill has cancelled that restart, and there is no exit.
     """
 
     NAME: ClassVar[str] = "container.stopped"
@@ -326,11 +328,13 @@ class ContainerStopped(Event, frozen=True, kw_only=True):
 
 
 class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
-    """The restart policy will start the container again.
+    """The engine will start the container again.
+
+    The cause is its restart policy, `docker restart`, the restart of a failing container, or the engine's boot.
 
     Attributes:
         due_at: The time of that start, in ns.
-        restart_count: The starts by the policy so far, including this one.
+        restart_count: The automatic restarts so far, including this one. `docker restart` resets it to 0.
         at_boot: The start is scheduled because the engine has booted, and has to wait for the container's dependencies.
             `restart_count` begins at 0 again.
         retry: This repeats a start that has failed. The program never ran, so `restart_count` does not increase.
@@ -401,7 +405,7 @@ class ContainerCommitFailed(Event, frozen=True, kw_only=True):
 class ContainerCheckpointRequested(Event, frozen=True, kw_only=True):
     """A checkpoint of the container was requested.
 
-    If `exits` is set, its processes end after they are saved, and the restart policy does not start it again.
+    If `exits` is set, its processes end after they are saved, and the restart policy ignores that exit.
     """
 
     NAME: ClassVar[str] = "container.checkpoint_requested"
@@ -466,7 +470,7 @@ class ContainerUpdated(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
-    """An update of a running container's limits was requested. The kernel may still refuse it.
+    """An update of a running container's limits or egress list was requested. The kernel may still refuse it.
 
     Attributes:
         number: The sequence number of this request among the container's updates.
@@ -498,7 +502,7 @@ class ContainerConnectRequested(Event, frozen=True, kw_only=True):
 class ContainerConnected(Event, frozen=True, kw_only=True):
     """The container was connected to a network.
 
-    If it is not running, `endpoint` is None, and it joins the network at its next start.
+    If it is not running, `endpoint` is None, and it joins the network at its next start, or at the one in progress.
     """
 
     NAME: ClassVar[str] = "container.connected"
@@ -540,7 +544,7 @@ class ContainerPortsMoved(Event, frozen=True, kw_only=True):
 
 
 class ContainerPortsHeld(Event, frozen=True, kw_only=True):
-    """The engine keeps a container's host ports open while the container is stopping, stopped or restarting.
+    """The engine keeps a container's fixed TCP ports open while the container is stopping, stopped or restarting.
 
     New TCP connections wait for the next container on the port instead of being refused.
 
@@ -562,7 +566,8 @@ class ContainerDnsUpdated(Event, frozen=True, kw_only=True):
 
     Attributes:
         nameservers: The name servers that the container has now. Up to version 0.6, all of the host's.
-        is_fallback: The container can use none of the host's name servers, so it keeps its earlier ones.
+        is_fallback: The container can use none of the host's name servers, so it has substitutes, normally its earlier
+            ones.
         has_own_file: The container's /etc/resolv.conf is unchanged, because it may have been edited, or is a mount.
     """
 

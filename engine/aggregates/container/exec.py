@@ -82,8 +82,8 @@ class KillExec(ExecCommand, frozen=True, kw_only=True):
 class ReportExecExited(ExecCommand, frozen=True, kw_only=True):
     """Report that an exec has ended.
 
-    The exit code is 126 or 127 if its command could not be started. It is 137 if nobody observed the exit of the exec,
-    or if a restart of the engine has interrupted its start.
+    The exit code is 126 or 127 if its command could not be started. It is 255 if the exec was lost with its supervisor
+    while the engine ran, and 137 if a restarted engine finds neither the exec's process nor its exit.
     """
 
     at: int
@@ -125,7 +125,7 @@ class ExecStarted(Event, frozen=True, kw_only=True):
 class ExecKillRequested(Event, frozen=True, kw_only=True):
     """The engine is about to kill an exec and all its descendant processes.
 
-    Either a client has asked for that, or the exec's client has disconnected.
+    Either a client has asked for that, or the exec's client has disconnected and a label of the container asks for it.
     """
 
     NAME: ClassVar[str] = "exec.kill_requested"

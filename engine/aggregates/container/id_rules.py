@@ -84,7 +84,7 @@ def check_volume(name: str, local_options: Mapping[str, str]) -> None:
     other user of the host can reach the volume's files.
 
     Raises:
-        Rejected: INVALID if the volume's files are outside the data root.
+        Rejected: INVALID if the volume belongs to a plugin, is a folder of the host, or is on a device or a share.
     """
     if PLUGIN in local_options:
         kind = "belongs to a plugin"

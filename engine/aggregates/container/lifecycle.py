@@ -38,7 +38,7 @@ class Status(enum.Enum):
 
 
 class Owner(enum.Enum):
-    """The part of the engine that causes a change of a container's status."""
+    """Who causes a change of a container's status: the user, or a part of the engine."""
 
     USER = "user"
     LIFECYCLE = "lifecycle reactor"

@@ -45,7 +45,8 @@ def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
 def inherit(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return the user's configuration, with the settings that it leaves unset filled in from the image's.
 
-    Environment variables, labels, exposed ports and volumes are merged, and the user's entries win.
+    Environment variables, labels, exposed ports and volumes are merged, and the user's entries win. The image's command
+    is not used if the user sets an entrypoint.
     """
     entrypoint = user.entrypoint
     cmd = user.cmd

@@ -1,7 +1,7 @@
 """Turns reports about a container, such as "started" or "exited", into events.
 
-Every report names the start, commit or update that it belongs to. A report can be outdated, for example if it is
-repeated after a crash. It then produces no events. It is never refused, because the sender could not react to that.
+A report can be outdated, for example if it is repeated after a crash. It then produces no events. It is not refused,
+because the sender could not react to that.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Validates a container's resource limits, such as `--memory` and `--cpus`, with moby's messages.
 
-An invalid limit is refused. A valid limit that the kernel does not support is dropped, and the client gets a warning.
-The module does no I/O: the caller says what the host supports (`ResourceFacts.limits`). Source: moby
-daemon/daemon_unix.go verifyPlatformContainerResources, runconfig/hostconfig_unix.go validateResources, pkg/sysinfo
-parseUintList.
+An invalid limit is refused. A limit that the kernel does not support is dropped with a warning, except that `--cpus`
+and the real-time limits are then refused. The module does no I/O: the caller says what the host supports
+(`ResourceFacts.limits`). Source: moby daemon/daemon_unix.go verifyPlatformContainerResources,
+runconfig/hostconfig_unix.go validateResources, pkg/sysinfo parseUintList.
 """
 
 from __future__ import annotations

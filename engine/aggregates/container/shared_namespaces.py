@@ -54,7 +54,8 @@ def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Ki
 
     Raises:
         Rejected: CONFLICT if the owner is not running (SYSTEM for the PID namespace, as in moby). INVALID if the
-            owner's IPC namespace is private, or if the two containers have incompatible user namespaces.
+            owner's IPC namespace is not shareable, or if the two containers have incompatible user namespaces. SYSTEM
+            if the owner is the container itself.
     """
     if owner.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")

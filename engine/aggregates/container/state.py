@@ -76,7 +76,7 @@ def stop_deadline(now_ns: int, timeout_s: int) -> int:
 
 
 class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
-    """New resource limits from `docker update` that the kernel has not applied yet."""
+    """New resource limits or a new egress list for a running container, which the kernel has not applied yet."""
 
     resources: Resources
     restart_policy: RestartPolicy | None
@@ -96,7 +96,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         run: Counts the starts, including failed ones.
         settled_runs: Counts the starts that have succeeded or failed, so not one that is in progress.
         exits: Counts the ends of the process, so that a waiting client can tell which exit it waits for.
-        restart_count: Counts the restarts by the policy since the last start by a user, without retries.
+        restart_count: Counts the automatic restarts since the last start by a user or at boot. Retries of a failed
+            start do not count.
     """
 
     container_id: ContainerID
@@ -239,8 +240,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def roles(self) -> tuple[str, ...]:
         """The names that identify this container's place, so that a replacement can be matched with it.
 
-        One is its container name. A Compose container also has `project/service/number`, such as `shop/web/1`. A later
-        container with one of these names counts as the replacement of this one.
+        One is its container name. A container of a Compose service also has `project/service/number`, such as
+        `shop/web/1`. A later container with one of these names counts as the replacement of this one.
         """
         return tuple(filter(None, (replica_of(self.config.labels), self.name)))
 
@@ -260,13 +261,17 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def stays_stopped(self) -> bool:
-        """Whether a user has stopped the container, or has asked for a checkpoint that ends it."""
+        """Whether the container was stopped on purpose, so that its restart policy ignores the exit.
+
+        A user has stopped it or has asked for a checkpoint that ends it, or the engine has killed it for using too much
+        disk space or too many cgroups.
+        """
         pending = self.checkpointing
         return self.manually_stopped or (pending is not None and pending.exits and pending.run == self.run)
 
     @property
     def removes_itself(self) -> bool:
-        """Whether a container with `--rm` has exited without a user's stop, and is now being removed."""
+        """Whether a container with `--rm` has exited without being stopped on purpose, and is now being removed."""
         has_run = not self.alive and not self.manually_stopped and self.failed_run != self.run and self.run > 0
         return self.host.auto_remove and self.status is Status.REMOVING and has_run
 
