@@ -233,9 +233,9 @@ def allocate(
 ) -> AllocateEndpoint:
     """Return the command that allocates a container's endpoint on a network, with its DNS names.
 
-    Programs such as nginx resolve a name only once, so addresses are kept stable. The container gets the address that
-    it had last, or else the address of the container that it replaces. Failing both, it gets the lowest free address
-    that no stopped container in `containers` is expected to get back or to inherit.
+    Programs such as nginx resolve a name only once, so addresses are kept stable. Where the engine chooses the address,
+    it prefers the one that the container had last, and then that of the container that it replaces. Failing both, it
+    tries to avoid the addresses that stopped containers in `containers` are expected to get back or to inherit.
     """
     config = attachment.config
     ipam = config.ipam_config

@@ -46,7 +46,7 @@ class NetworkPlanner:
     Args:
         networks: All existing networks.
         daemon: The daemon's configuration, for the defaults.
-        host: The address ranges of the host's routes and name servers, which new subnets avoid.
+        host: The address ranges of the host's routes and name servers, which automatically chosen subnets avoid.
         host_id: The id from which the host's default IPv6 pool is derived.
         decrypt: Decrypts the stored options of `--config-only` networks.
         kept: The removed networks that `docker undo` can restore only with their subnets, the last removed first.
@@ -70,7 +70,7 @@ class NetworkPlanner:
         self._kept = kept
 
     def check(self, body: CreateNetworkBody) -> None:
-        """Check a new network's name and options, before any subnet is chosen. Raises Rejected."""
+        """Make the first checks of a request, such as that its name is free. Raises Rejected."""
         if not body.name.strip():
             raise Rejected(Reason.INVALID, "invalid network name: name is empty")
         if body.name in PREDEFINED_NAMES:

@@ -75,8 +75,8 @@ def free_subnet(
         networks: The subnets of the other networks.
         host: The address ranges of the host's routes and name servers.
         size: A prefix length that replaces the pools' own, or 0.
-        avoided: Subnets to choose only if no other is free, most important first. Overlapping one of them is still
-            preferred to moving into 192.168.0.0/16, which home networks use.
+        avoided: Subnets to avoid if possible, most important first. Overlapping one of them is still preferred to
+            overlapping a route, or to moving into 192.168.0.0/16, which home networks use.
 
     Raises:
         Rejected: INVALID if no subnet is free.

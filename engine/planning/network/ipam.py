@@ -50,7 +50,7 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
         host: The address ranges of the host's routes and name servers.
         pools: The configured pools, for IPv4 and IPv6.
         host_id: The id from which the host's default IPv6 pool is derived.
-        avoided: Subnets that are chosen only if no others are free, and then the last ones first.
+        avoided: Subnets to avoid if possible, most important first (see `free_subnet`).
     """
 
     networks: tuple[str, ...]
@@ -192,7 +192,7 @@ def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tupl
 def validate(configs: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6: bool) -> None:
     """Check the subnets, gateways and address ranges that are requested for a new network.
 
-    Raises one Rejected that lists all errors, as `docker network create` shows them.
+    IPv6 settings are ignored if IPv6 is disabled. Raises one Rejected, which can list several errors.
     """
     if len(configs) > POOLS_MAX:
         raise Rejected(Reason.INVALID, f"a network can have at most {POOLS_MAX} subnets")

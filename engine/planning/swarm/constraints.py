@@ -35,8 +35,8 @@ def parse_constraint(text: str) -> tuple[str, bool, str]:
 def node_property(node: NodeState, key: str) -> str | None:
     """Return a node's value for the key of a placement constraint, such as `node.role` or `node.labels.zone`.
 
-    Return "" for a label that the node lacks, and None for an unknown key. Keys are case-insensitive, except for the
-    name of a label.
+    Return "" for a label that the node lacks, and None for `node.ip` or an unknown key. Keys are case-insensitive,
+    except for the name of a label.
     """
     description = node.description
     for prefix, labels in (("node.labels.", node.spec.labels), ("engine.labels.", description.engine_labels)):

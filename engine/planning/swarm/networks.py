@@ -120,7 +120,7 @@ def check_one_ingress(views: SwarmViews) -> None:
 def address_space(views: SwarmViews) -> ipam.AddressSpace:
     """Return the address pools for a new swarm network, and the ranges that its subnet must not overlap.
 
-    Those ranges are the subnets of the other swarm networks, and the addresses of the nodes.
+    Those ranges are the subnets of the other swarm networks, and each node's address for overlay traffic.
     """
     swarm = views.swarm
     assert swarm is not None, "networks belong to a swarm"

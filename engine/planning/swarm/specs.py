@@ -73,8 +73,7 @@ def check_dns_name(name: str) -> None:
 def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     """Validate a service's spec, and return it in the normalized form in which it is stored. Raises Rejected.
 
-    The result has exactly one mode. Empty options with a fixed set of values, such as the restart condition, get their
-    default.
+    The result has exactly one mode. Some empty options, such as a port's protocol, get their default.
     """
     task = spec.task_template
     restart = spec.task_template.restart_policy

@@ -201,7 +201,8 @@ def over_space(
 def over_time_or_number(records: Sequence[KeptState], config: UndoConfig, now_ns: int) -> tuple[DiscardKept, ...]:
     """Return the commands that discard undo records which have expired, or which exceed the limit on their number.
 
-    `records` must be sorted oldest first, and must not include any that a rollback needs.
+    If undo is turned off, all of `records` are discarded. They must be sorted oldest first, and must not include any
+    that a rollback needs.
     """
     if not config.enabled:
         return tuple(

@@ -25,7 +25,7 @@ class TaskItem(_Item, frozen=True, kw_only=True):
     """A task of the node. Its key is the task's id.
 
     Attributes:
-        is_balanced: Whether the load balancers of other nodes may still send new connections to the task.
+        is_balanced: Whether the task's service is behind load balancers: it has a virtual IP or an ingress port.
     """
 
     task: TaskState
@@ -104,7 +104,7 @@ class BackendsItem(_Item, frozen=True, kw_only=True):
 class PortsItem(_Item, frozen=True, kw_only=True):
     """A service's ports in the routing mesh. Its key is the service's id.
 
-    During an update that changes the ports, each task keeps the ports of the revision from which it was created. Below,
+    During an update that changes the ports, each task keeps the target ports of its own revision of the spec. Below,
     a "place" is a published port with its protocol, such as `8080/tcp` (`PortConfig.place`).
 
     Attributes:
@@ -112,7 +112,7 @@ class PortsItem(_Item, frozen=True, kw_only=True):
         subnets: The subnets of the tasks' networks.
         serving_ipv6: For each place and node, the number of tasks that accept IPv6 connections.
         former_targets: For each older revision and place, the target port if it differs from the current one; 0 if that
-            revision does not publish the port.
+            revision has neither that published port nor its current target port.
         serving_at: Like `serving`, for each place in `former_targets`. At those places it applies instead of `serving`.
         draining: The tasks that are to be stopped, but keep running until all nodes have taken them out of their load
             balancers.
@@ -139,7 +139,7 @@ class PeersItem(_Item, frozen=True, kw_only=True):
         port: The UDP port of VXLAN.
         mesh_vni: The VXLAN id of the ingress network. The other `mesh_` fields describe that network too.
         other_addresses: The addresses that nodes have besides the one for their data path.
-        has_ipv6: Whether any node has an IPv6 address.
+        has_ipv6: Whether the swarm's tunnels use IPv6, or one of `other_addresses` is an IPv6 address.
     """
 
     peers: Mapping[NodeID, DataPeer] = {}

@@ -1,7 +1,7 @@
 """The draft of one transaction for one service, to which the planners add their commands in turn.
 
 Each command is applied at once to the draft's copy of the states, by the same deciders that the log uses. A planner
-therefore sees the work of earlier planners, and a task is created, placed and given its addresses in one commit.
+therefore sees the work of earlier planners, and one commit can create a task, place it and give it addresses.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class Draft:
         return [task for task in self.slots.get(slot, {}).values() if task.is_wanted]
 
     def staying(self, slot: str) -> list[TaskState]:
-        """Return the tasks that should run in a slot (one replica), except those that are about to be replaced.
+        """Return the tasks that should run in a slot (one replica), except some on drained nodes.
 
         A task on a drained node is left out if it only keeps serving until its replacement runs.
         """

@@ -56,7 +56,10 @@ class _Idle(msgspec.Struct, frozen=True):
 
 
 class Orchestrator:
-    """Runs the swarm leader's planners. It skips a service that needed nothing last time, if nothing has changed."""
+    """Runs the swarm leader's planners.
+
+    It skips a service that needed nothing last time, unless something has changed or a wait has ended.
+    """
 
     def __init__(self, views: SwarmViews, led_since: int = 0) -> None:
         """`led_since` is the reading of the stopwatch at the start of the leader's term."""

@@ -10,10 +10,10 @@ from engine.planning.swarm.orchestration.rolling import delays_update
 
 
 def reap(draft: Draft) -> None:
-    """Remove a service's ended tasks beyond the history limit, and the revisions of its spec that no task uses.
+    """Remove a service's ended tasks that are no longer needed, and the obsolete revisions of its spec.
 
-    The limit spares the newest task of each slot (replica), which records whether the restart policy has given up. It
-    also spares a task if a rolling update still measures its delay from that task's start.
+    The history limit spares the newest task of each slot (replica), which records whether the restart policy has given
+    up. It also spares a task if a rolling update still measures its delay from that task's start.
     """
     swarm = draft.views.swarm
     service = draft.service

@@ -1,7 +1,7 @@
 """Replaces tasks that have ended, as their restart policy says, and lets the replacements start.
 
-Each new task carries the earlier restart attempts of its slot (replica). So they are not forgotten when the leader
-changes or old tasks are removed.
+Such a replacement carries the earlier restart attempts of its slot (replica), unless the ended task was outdated. So
+they are not forgotten when the leader changes or old tasks are removed.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ def _outdated_slots(draft: Draft) -> list[str]:
 
 
 def watch_update(draft: Draft) -> None:
-    """Begin a rolling update if tasks are outdated, and pause it or roll it back if too many new tasks fail.
+    """Begin a rolling update if tasks are outdated, and apply its failure action if too many new tasks fail.
 
     This must run before failed tasks are replaced.
     """

@@ -161,7 +161,7 @@ class Needs:
 class SpreadTree:
     """A tree of nodes with one level for each spread label, such as the zone and then the rack.
 
-    At each level, a new task goes to the branch that has the fewest tasks of the service.
+    At each of these levels, the branch that has the fewest tasks of the service is tried first for a new task.
     """
 
     def __init__(self, candidates: Sequence[Candidate], labels: Sequence[str]) -> None:
