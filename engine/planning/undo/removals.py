@@ -86,6 +86,7 @@ def volume_histories(kept: Iterable[KeptState], chosen: Iterable[KeptState]) -> 
     """Return the history of removals for each chosen volume that has earlier removals under the same name.
 
     Each history starts with the chosen undo record, followed by the earlier records of that name, newest first.
+    Removals whose files are no longer kept are left out.
     """
     chosen_ids = {record.kept_id for record in chosen}
     histories: dict[str, list[KeptState]] = {}
@@ -100,7 +101,7 @@ def select(removals: Sequence[Removal], choice: Choice, actor: str) -> Removal:
 
     Without an argument, that is the last removal by the same user. The id of a removal selects all its objects. The
     name or id of an object, or the name of a Compose project, selects the matching objects from the newest removal that
-    has any.
+    has any. If Compose made that removal, the name of the project selects all its objects.
 
     Raises:
         Rejected: NOT_FOUND if nothing matches, INVALID for an ambiguous name or id.

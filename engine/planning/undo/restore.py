@@ -55,10 +55,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """What one undo restores.
 
     Attributes:
-        records: The undo records to restore: the chosen ones, and those of the objects that their containers need. An
-            object that is restored under another name already has that name here.
+        records: The undo records to restore: the chosen ones, those of the objects that their containers need, and
+            those of other platforms of their images. An object that is restored under another name already has that
+            name here.
         lost: The chosen records that cannot be restored.
-        notes: Sentences about what is left out.
+        notes: Sentences for the user about what is left out, or will differ from before the removal.
     """
 
     records: tuple[KeptState, ...]
@@ -72,8 +73,8 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
     For example, a container needs its image and its volumes. `chosen` must be in the order of the log.
 
     Raises:
-        Rejected: No chosen record can be restored, a container needs an object that cannot be restored, or the new name
-            is invalid.
+        Rejected: No chosen record can be restored, a container needs a volume that cannot be restored, or `new_name` is
+            invalid or is given for more than one object.
     """
     newest: dict[tuple[ObjectKind, str], KeptState] = {}
     lost: list[KeptState] = []
@@ -214,7 +215,7 @@ def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int)
     The undo workflow does the remaining work afterwards, such as starting containers.
 
     Raises:
-        Rejected: CONFLICT for a name or a subnet that another object has now.
+        Rejected: Another object now has something that a restored one needs, such as its name or its subnet.
     """
     commands: list[Command] = [
         RestoreKept(

@@ -56,7 +56,8 @@ class Limits(NamedTuple):
 
     Attributes:
         observation_s: For how long the project must work without a break.
-        timeout_s: How long after the start of the check a remaining problem makes it fail.
+        timeout_s: How long after the start of the check a remaining problem makes it fail, unless the service had that
+            problem before the upgrade too.
         is_fixed: Do not extend the timeout for running jobs, or for the `start_period` of a health check.
     """
 

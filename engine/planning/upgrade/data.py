@@ -1,7 +1,7 @@
 """Finds the volumes and host folders of a Compose project that get a snapshot before an upgrade. Pure.
 
-These are all that the project can write to, unless the label `ishmael.snapshot` excludes them. System paths, sockets
-and single files get no snapshot. See docs/reference/upgrades.md.
+These are all that the project can write to, unless the label `ishmael.snapshot` excludes them. System paths, sockets,
+single files and tmpfs volumes get no snapshot. See docs/reference/upgrades.md.
 """
 
 from __future__ import annotations
@@ -117,7 +117,8 @@ class ProjectMounts:
     def is_labellable(self, data: Data) -> bool:
         """Return whether a service in the Compose file mounts this volume or folder.
 
-        Only then can the user include or exclude it with the label `ishmael.snapshot`.
+        The present containers of such a service count too. If there is no such service, a label `ishmael.snapshot` in
+        that file cannot include or exclude the data.
         """
         return any(mount.service in self._services for mount in self.of(data))
 
@@ -156,7 +157,8 @@ class ProjectMounts:
     def refusals(self, obstacles: Sequence[Obstacle]) -> Iterator[Omission]:
         """Yield an error for each service with volumes or folders that cannot have a snapshot.
 
-        Each error suggests a value for the label `ishmael.snapshot` that would let the upgrade go ahead.
+        Data that several services mount is reported for just one of them. Each error suggests a value for the label
+        `ishmael.snapshot` that avoids the error.
         """
         by_service: dict[str, list[tuple[str, Obstacle]]] = {}
         for obstacle in obstacles:

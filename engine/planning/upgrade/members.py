@@ -66,6 +66,8 @@ def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int)
     That is so while its health status is `starting`, or, without a health check, while it declares ports but listens on
     none. It is also so if its restart policy has restarted it after `steady_since_ns`. A container that has been
     running since `too_old_ns` or longer no longer counts as starting.
+
+    A container that does not run counts only while it is being started, and not by its restart policy.
     """
     state = observation.state
     if not state.alive or state.started_at <= too_old_ns:
@@ -90,7 +92,8 @@ def is_stopped_by_client(state: ContainerState) -> bool:
 def baseline_of(state: ContainerState, steady_since_ns: int) -> Baseline:
     """Classify a container before an upgrade: working, unhealthy, crashing, stopped, failed or succeeded.
 
-    It counts as crashing if its restart policy has restarted it later than the timestamp `steady_since_ns`.
+    A running container counts as crashing if its restart policy has restarted it later than the timestamp
+    `steady_since_ns`.
     """
     if has_completed(state):
         return Baseline.SUCCEEDED

@@ -76,7 +76,7 @@ def kept(
         upgrade: The upgrade.
         crashed: The changed services that crashed during the upgrade, and then worked.
         unrepaired: A sentence without its full stop for each changed service that was broken before, and still is.
-        breakage: The error from an earlier failed upgrade, if it is still unresolved.
+        breakage: The error from an earlier failed upgrade or rollback, if it is still unresolved.
     """
     facts = [f"{project} was updated: {described(upgrade.changes)}."]
     if crashed:
@@ -214,7 +214,8 @@ def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[
 def about_data(state: UpgradeState, upgrade: Upgrade | None) -> Iterator[str]:
     """Yield sentences that tell the user whether the current rollback has restored volumes and folders.
 
-    They also name the snapshot that has the overwritten data, and any data that had no snapshot to restore.
+    If it has, they name the snapshot that has the overwritten data. Data that had no snapshot is named if other data
+    was restored, or if the new version may have run.
     """
     assert state.rollback is not None
     if state.data_restored_at:

@@ -67,8 +67,9 @@ class UpgradePlan:
         images: The images that the services would get.
         selected: The services of the parts that the user has asked for.
         omissions: The reasons why some selected services are not updated.
-        left_out: The services of the parts that are not updated for one of those reasons.
-        services: The services to stop and to pass to `compose up`: those of the parts that change.
+        left_out: The services of the parts that are not updated as a whole for one of those reasons.
+        services: The services to stop and to pass to `compose up`: those of the parts that change. Services that a
+            user has stopped, and those that depend on them, are neither here nor in `left_out`.
         orphans: The containers to remove, because their services are no longer in the file.
         changes: What changes, by service. If it is empty, the run stops and starts nothing.
     """
@@ -299,9 +300,9 @@ class UpgradePlan:
     # -- what refuses the run ------------------------------------------------------------------------------------------
 
     def refusals(self) -> Iterator[Omission]:
-        """Yield each problem that prevents the whole upgrade, such as a missing image or a paused container.
+        """Yield problems that prevent the whole upgrade, such as a missing image or a paused container.
 
-        Volumes and folders that cannot have a snapshot are reported separately, by `ProjectMounts.refusals`.
+        Whether the snapshot can be taken, and whether a rollback would succeed, is checked elsewhere.
         """
         for name, service in self._wanted.items():
             if (value := service.labels.get(ON_FAILED_UPDATE_LABEL)) in ("rollback", "none"):

@@ -18,8 +18,8 @@ def default_target(state: UpgradeState, *, with_data: bool = False) -> Upgrade |
     """Return the upgrade that `docker rollback` reverts if `--to` is not given, or None.
 
     That is normally the newest upgrade that has not been reverted. There are two exceptions. If failed upgrades have
-    left the project broken, it is the first of them. If an upgrade was rolled back without its data, `--with-data`
-    chooses the same upgrade again, to restore the data too.
+    left the project broken, it is the first of them. If the user's last rollback restored no data, and no upgrade was
+    kept since, `--with-data` chooses the same upgrade again, to restore the data too.
     """
     if with_data and (unrestored := state.numbered(state.unrestored)):
         return unrestored
@@ -31,7 +31,8 @@ def default_target(state: UpgradeState, *, with_data: bool = False) -> Upgrade |
 def protected(state: UpgradeState) -> list[Upgrade]:
     """Return the upgrades for which a rollback must stay possible, whatever the limits and the free disk space.
 
-    These are the upgrade in progress, the `default_target`, and an upgrade that was rolled back without its data.
+    These are the upgrade in progress, the `default_target`, and the upgrade of the user's last rollback if that
+    restored no data and no upgrade was kept since.
     """
     return list(filter(None, (state.open, default_target(state), state.numbered(state.unrestored))))
 
@@ -39,8 +40,8 @@ def protected(state: UpgradeState) -> list[Upgrade]:
 def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) -> list[Command]:
     """Return the commands that forget a project's old upgrades, which can then no longer be rolled back.
 
-    The oldest are forgotten when there are more than the configured number. All are forgotten some time after the
-    project's containers were removed (`expiry_of`).
+    The oldest are forgotten when there are more than the configured number, not counting the `protected` ones. All are
+    forgotten some time after the project's containers were removed (`expiry_of`).
     """
     if state.is_locked:
         return []
@@ -55,8 +56,9 @@ def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) 
 def expiry_of(state: UpgradeState, views: Views, config: DaemonConfig) -> int | None:
     """Return when the engine forgets the upgrade history of a removed project, as a timestamp in ns.
 
-    That happens when the project's newest undo record expires. Return None if the history must stay: the project still
-    has containers, or its last upgrade has failed and may have damaged data that still exists.
+    That happens when the project's newest undo record expires, or at once (0) if it has none. Return None if the
+    history must stay: the project still has containers, an upgrade or a rollback is in progress, or the
+    `default_target` has failed and may have damaged data that still exists.
     """
     if has_containers(state, views):
         return None

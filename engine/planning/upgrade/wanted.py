@@ -141,9 +141,9 @@ class WantedImages:
         A name is included in any of these cases:
 
         - Compose always pulls the image.
-        - The image does not exist locally.
-        - `--min-age` is given, and the local image differs from the one that the service runs. This happens after a
-          manual `docker pull`, for example.
+        - Compose pulls the image if it is missing, and it is missing.
+        - Compose pulls the image if it is missing, `--min-age` is given, and the local image differs from the one that
+          the service runs. This happens after a manual `docker pull`, for example.
 
         Image ids and invalid names are left out.
         """

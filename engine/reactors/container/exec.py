@@ -1,7 +1,8 @@
 """Runs additional processes in running containers (`docker exec`), and removes the records of old ones.
 
-If an engine crash interrupts the start of an exec, the next engine reports exit code 137 and does not try again. The
-waiting client is gone by then, and running a command twice is worse than not running it.
+If an engine crash interrupts the start of an exec, the next engine does not try again. The waiting client is gone by
+then, and running a command twice is worse than not running it. If that engine finds neither the exec's process nor its
+exit, it reports exit code 137.
 """
 
 from __future__ import annotations

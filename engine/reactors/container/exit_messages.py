@@ -1,4 +1,4 @@
-"""The messages that the engine logs when a container exits without having been asked to. Pure.
+"""The messages that the engine logs when a container fails unexpectedly or runs out of memory. Pure.
 
 In a restart loop, the first few exits are logged, and after that only those at restart 5, 50, 500 and so on. So one
 failing container cannot drown out other messages.

@@ -1,7 +1,7 @@
 """Records the exits of containers and execs in the event log, and releases their addresses and ports.
 
 The exits come from the supervisor, the separate process that is the parent of all containers. It keeps each exit in a
-journal until the engine has recorded that exit, so a crash cannot lose one.
+journal until the engine has recorded that exit, so a crash of the engine cannot lose one.
 """
 
 from __future__ import annotations
@@ -43,13 +43,12 @@ OTHERS_WAIT_S, OTHERS_POLL_S = 1.0, 0.02
 
 
 class ExitRecorder:
-    """Records the exits that the supervisor reports: of containers, execs and other processes.
+    """Records the exits of containers and execs, and passes the exits of other processes on to their owners.
 
     Args:
         exec_ended: Called with the exit of an exec or a health probe.
         other_ended: Called with the exit of a process that belongs to no container, such as a build step or a plugin.
-            It returns True if the builder or the plugin manager cleans up after the process, so that this class need
-            not.
+            It returns True if the process's owner cleans up after it, so that this class need not.
     """
 
     def __init__(
@@ -71,7 +70,7 @@ class ExitRecorder:
         self._other_ended = other_ended
 
     async def follow_exits(self, tasks: KeyedTasks) -> None:
-        """Record each process exit that the supervisor reports in the event log, using one task per exit."""
+        """Handle the exits that the supervisor reports, and record those of containers and execs in the event log."""
         async for exited in self._runtime.exits():
             if self._store.views.containers.get(exited.container_id) is None and self._other_ended(exited):
                 continue

@@ -6,7 +6,7 @@ survives a restart of the engine.
 
 A check may run every millisecond, so these writes have a rate limit. Above the limit, a new streak is kept in memory
 and written later, and a new status delays the next probe until it can be written. A container may stay unhealthy for a
-year, so a long streak is written only each time it has doubled.
+year, so a long streak is normally written only each time it has doubled.
 
 Source: moby daemon/health.go.
 """

@@ -65,7 +65,7 @@ async def prepare_start(
     `docker undo` has restored the container, or if /etc/subuid no longer contains the old range.
 
     Raises:
-        Rejected: A mapping cannot be enforced, or no range is free.
+        Rejected: A mapping cannot be enforced, a volume cannot be used with a private range, or no range is free.
     """
     check_ids(state.host, state.mounts, settings.host.rules, external_runtime)
     if not has_own_range(state.host):

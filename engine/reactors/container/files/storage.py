@@ -161,7 +161,7 @@ class ContainerStorage:
     def may_copy_up(self, command: CreateContainer, point: MountPoint, facts: RuleFacts) -> bool:
         """Return whether the image's files may have to be copied into a volume of a new container (copy-up).
 
-        For most volumes the answer is no. Creating the container then takes one write to the event log instead of two.
+        If the answer is no for all its volumes, creating the container takes one write to the event log instead of two.
         """
         if not point.copy_up:
             return False

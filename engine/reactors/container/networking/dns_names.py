@@ -55,7 +55,7 @@ class DnsNames:
         self._is_rootless = settings.config.rootless
 
     async def follow(self, after: int) -> None:
-        """Publish the DNS names of every network, and update them at each network event after position `after`."""
+        """Publish the DNS names of user-defined networks, and update them at network events after position `after`."""
         for network in self._store.views.networks:
             with Bulkhead("names").contain():
                 self.publish(network)
@@ -115,8 +115,9 @@ class DnsNames:
     def configured_upstreams(self, state: ContainerState) -> tuple[str, ...]:
         """Return the name servers from the container's `--dns` option, or else from the engine's `--dns` option.
 
-        Such a server may be reachable only on one of the container's networks. So it is queried from the container's
-        network namespace, not from the host. Source: moby libnetwork TransformForIntNS.
+        Such a server may be reachable only on one of the container's networks. So it is normally queried from the
+        container's network namespace, not from the host. The embedded DNS server's own address is left out.
+        Source: moby libnetwork TransformForIntNS.
         """
         configured = tuple(filter(None, state.host.dns or ())) or self._dns
         return tuple(address for address in configured if address not in (RESOLVER_ADDRESS, self.address(state)))
