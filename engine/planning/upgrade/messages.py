@@ -92,8 +92,8 @@ def kept(
 def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, earlier: Breakage | None) -> Breakage:
     """Return the error for a failed upgrade that was not rolled back.
 
-    `reason` is inserted into the message after "was not rolled back". For example, the reason "as you have asked" gives
-    "The upgrade of shop has failed, and was not rolled back as you have asked."
+    `reason` is inserted into the message after "was not rolled back". For example, "because of `--no-rollback`" gives
+    "The upgrade of shop has failed, and was not rolled back because of `--no-rollback`."
     """
     with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at else ""
     return Breakage(
