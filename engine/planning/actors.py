@@ -1,7 +1,7 @@
 """Parses the actor of a request (`Cause.actor`), a text that says who sent it. Pure.
 
-The actor tells the user and the client program. It also helps to group the requests of one command line, such as the
-many removals of one `docker compose down`.
+For a local client, the actor names the user and the program. It also helps to group the requests of one command line,
+such as the many removals of one `docker compose down`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Finds the reasons (claims) to keep a container, image, volume or network, and defines which deleter obeys which.
 
-All code that chooses objects to delete by itself asks this module first: prunes and their dry runs, the freeing of disk
+A deleter is code that chooses objects to delete, and asks this module first. Examples are prunes, the freeing of disk
 space, and the limits of undo. See docs/internals/design/disk.md.
 """
 
@@ -154,9 +154,10 @@ class Claims:
         ]
 
     def expirable(self, now_ns: int) -> list[KeptState]:
-        """Return the undo records that may be discarded for being too old or too many, oldest first.
+        """Return the undo records that the limits on age and number are allowed to discard, oldest first.
 
-        An undo record describes a removed object that `docker undo` lists.
+        The caller decides which of them exceed a limit. An undo record describes a removed object that `docker undo`
+        lists.
         """
         by_age = {record.kept_id for record in self.discardable(Deleter.UNDO_AGE)}
         records = self.discardable(Deleter.UNDO_NUMBER)

@@ -107,7 +107,7 @@ def images_of_build_cache(views: Views) -> list[ImageState]:
 def counted_as_build_cache(views: Views) -> list[ImageState]:
     """Return the images whose disk usage is reported as build cache instead of under images.
 
-    These are the unnamed images that builds have left behind, unless a container uses them.
+    These are the unnamed images that builds have left behind, unless an existing container was created from them.
     """
     return [state for state in images_of_build_cache(views) if not views.containers.using_image(state.image_id)]
 
@@ -157,7 +157,8 @@ def images_to_collect(
 def protected_sizes(views: Views) -> dict[str, int]:
     """Return, for each Compose project, the bytes that are kept for `docker rollback` even if the disk is full.
 
-    They belong to snapshots, and to removed objects such as the images from before the last upgrade.
+    They belong to snapshots, and to removed objects such as the images from before the last upgrade. Projects without
+    containers are left out.
     """
     records = targets.records_of(targets.protected_objects(views), views)
     sizes = sizes_of(views.kept.listed(), views.images)

@@ -48,7 +48,7 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
             requests.
         errors: A sentence for each registry that has failed.
         pins: For each service that may be upgraded, a map from its image names to the `name@digest` to pull instead.
-        missing: The services whose image is not on this host.
+        missing: The selected services whose image is neither on this host nor known from a registry.
     """
 
     selected: Sequence[str] = ()
@@ -229,7 +229,10 @@ class UpgradeRuns:
         return outcome
 
     async def report_failure(self, project: str, failure: str, cause: Cause) -> Outcome:
-        """Record that `docker upgrade` has failed in the client before the project was changed, as in a pull."""
+        """Record that `docker upgrade` has failed in the client before the project was changed, as in a pull.
+
+        If the project has no containers, the outcome is only returned, and not recorded.
+        """
         state = self._state(project)
         advice = "See the output of `docker upgrade`."
         refusal = Omission(key="client", text=failure.removesuffix("."), advice=advice, exit_code=ExitCode.INCOMPLETE)

@@ -1,9 +1,9 @@
 """Coordinates an upgrade in progress between the `docker upgrade` client and the engine's upgrade workflow.
 
-During the upgrade, only that client may change the project.
+During the upgrade, most requests of other clients that would change the project's containers or networks are refused.
 
 Sessions exist only in memory. If the log has an upgrade in progress but there is no session for it, the engine was
-restarted in the middle, and the upgrade is rolled back.
+restarted in the middle, and the upgrade has failed. It is then normally rolled back.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class UpgradeWorkflow:
     """A background task that performs the upgrades and rollbacks that are requested in the event log.
 
     It also watches each project that a failed upgrade or rollback has left broken, and clears the error when the
-    project works again.
+    project works again or its failed containers are gone.
     """
 
     def __init__(

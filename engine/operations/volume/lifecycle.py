@@ -227,12 +227,13 @@ class VolumeOperations:
     async def prune(self, filters: Filters, cause: Cause, *, include_named: bool) -> tuple[list[str], int]:
         """Remove the unused local volumes that match the label filters.
 
-        Named volumes are removed only with `include_named`, and volumes with driver options stay. Neither restriction
-        applies to the volumes that the filter `protected` names.
+        Named volumes are removed only with `include_named`, and a volume stays if it has driver options, is protected
+        by the label `ishmael.keep`, or its directory is a link or a mount point. These restrictions do not apply to the
+        volumes that the filter `protected` names.
 
         Returns:
-            The names of the removed volumes, and the bytes freed. Volumes that are kept for `docker undo` are not
-            counted.
+            The names of the removed volumes, and the bytes freed. Files that are kept for `docker undo` do not count as
+            freed.
         """
         with single_prune(self._prune_lock):
             dry_run = is_dry_run(filters)

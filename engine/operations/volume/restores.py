@@ -33,7 +33,7 @@ class Restore(Protocol):
         ...
 
     async def save(self, progress: Progress) -> Sizes:
-        """Save the current files that the restore would overwrite. It is called after their containers have stopped."""
+        """Save the current files that the restore would overwrite, once their containers are stopped or paused."""
         ...
 
 

@@ -81,7 +81,7 @@ _Snapshot = TypeVar("_Snapshot", SnapshotState, CreateSnapshot)
 
 
 class SnapshotTerms(NamedTuple):
-    """Options for snapshots that are taken for an upgrade, of a whole project, or before a restore.
+    """Options for new snapshots, including those that save the data which a restore replaces.
 
     Attributes:
         keep_for_ns: How long the engine keeps the snapshot, unless an upgrade needs it. None if it does not expire.
@@ -90,7 +90,7 @@ class SnapshotTerms(NamedTuple):
         has_any_size: The size limit `folder-snapshot-limit` does not apply.
         discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
         during_pause: An action to run while the writing containers are paused, such as a backup's copy of single files.
-        commands: Returns more commands for the transaction that completes the copy.
+        commands: Returns more commands for the transaction that completes the snapshots or commits the restore.
     """
 
     keep_for_ns: int | None = None
@@ -106,10 +106,9 @@ _MANUAL = SnapshotTerms()
 
 
 class SnapshotOperations:
-    """Creates, restores and removes snapshots. A method that raises Rejected or DriverError has changed nothing.
+    """Creates, restores and removes snapshots. Methods raise Rejected and DriverError.
 
-    The exception is a restore that fails halfway and cannot be taken back. No container can start on its data then, and
-    the error says so.
+    A restore can fail halfway. If it cannot be taken back, no container can start on its data, and the error says so.
     """
 
     def __init__(
@@ -263,7 +262,8 @@ class SnapshotOperations:
             cause: The cause to record with the events.
             keep_as: The name of the new snapshots that save the replaced data; by default `before-restore-TIME`.
             may_pause: Pause the containers that only mount a folder above a restored one, instead of refusing.
-            stop_users: Stops the volumes' containers after the copy. Without it, none of them may be running.
+            stop_users: Stops the volumes' containers after the copy. Without it, a running one prevents the restore,
+                unless `may_pause` applies to it.
             terms: The options for those new snapshots.
 
         Returns:
@@ -351,9 +351,10 @@ class SnapshotOperations:
         return existing
 
     async def rehearse(self, snapshots: Iterable[SnapshotState]) -> None:
-        """Check in advance that these snapshots can be restored, and raise Rejected if not.
+        """Check in advance that the files of these snapshots can be put back, and raise Rejected if not.
 
-        For example, a folder's file system may not support the owners or modes of the saved files.
+        For example, a folder's file system may not support the owners or modes of the saved files. This does not check
+        whether containers use the data.
         """
         for snapshot in snapshots:
             with _refusing_restore(snapshot):
@@ -381,7 +382,7 @@ class SnapshotOperations:
         return [f"{item.name} is on {kind}, {problem}" for item, kind in found if kind]
 
     async def restore_warnings(self, snapshots: Iterable[SnapshotState]) -> list[str]:
-        """Return warnings about anything that a restore of these snapshots may fail to bring back."""
+        """Return a warning for each snapshot with files owned by `nobody`, whose real owner a restore may lose."""
         warnings = []
         for snapshot in snapshots:
             with _refusing_restore(snapshot):

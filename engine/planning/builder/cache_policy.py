@@ -62,7 +62,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
         unused_ns: Remove only entries that were unused for this long.
         filters: The filters, in BuildKit's form (`type==regular`); an entry must match one of them.
         reserved: The size that is always kept.
-        max_used: The most that is kept.
+        max_used: The size down to which entries are removed, unless `reserved` is larger.
         min_free: The disk space that should be free.
         is_space_short: The disk is nearly full, so ignore `Record.kept_until`. It is also ignored if less than
             `min_free` is free.

@@ -76,7 +76,7 @@ class LiveViews(Protocol):
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """A client's request to create a container.
 
-    `host.network_mode` names the container's first network, and `networking` can add further ones.
+    `host.network_mode` names the container's network. If `networking` names any networks, it joins those instead.
     """
 
     config: ContainerConfig
@@ -174,7 +174,7 @@ class ContainerPlanner:
         return Plan(command=command, env=config.env or (), warnings=(*warnings, *about_labels))
 
     def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
-        """Run the checks of a new container that do not need its image. Raises Rejected.
+        """Check a new container's settings, such as its namespaces and limits, without its image. Raises Rejected.
 
         Return the host configuration with the defaults filled in, and the warnings for the client.
         """

@@ -34,7 +34,8 @@ class ContainerOrigin(msgspec.Struct, frozen=True, kw_only=True):
         """Return the mounts that dockerd has recorded, with the options of the matching `requested` mounts.
 
         dockerd derives the mounts from the configuration only once, when it creates the container. If somebody has
-        edited its files since, so that the two disagree, the recorded mount wins.
+        edited its files since, so that the two disagree, the recorded mount wins. Requested tmpfs mounts are
+        included even if dockerd has not recorded them.
         """
         destinations = {recorded.destination for recorded in self.mounts}
         points = {

@@ -21,7 +21,7 @@ from engine.lib.errors import Rejected
 def check_hold_label(labels: Mapping[str, str] | None, config: DaemonConfig) -> tuple[str, ...]:
     """Check the label `ishmael.hold-ports` of a new container. Raises Rejected(INVALID) for an invalid value.
 
-    Return a warning if the label is set although this engine cannot hold ports, for example because it is rootless.
+    Return a warning if the label asks for a hold, but the engine is rootless or runs without iptables.
     """
     if labelled_hold_s(labels, config.hold_ports_timeout_s) and not config.can_hold_ports:
         return (f"The label {HOLD_LABEL} has no effect, because the engine is rootless or runs without iptables.",)
@@ -42,11 +42,12 @@ def hold_at_exit(
 ) -> ReportPortsHeld | None:
     """Return the command to hold a container's published ports after its exit; None if no hold is needed.
 
-    New connections to a held port wait instead of being refused.
+    New connections to a held port wait instead of being refused. Only TCP ports whose numbers the user chose are held,
+    and only if the daemon's configuration or the container's label enables holds.
 
-    Ports are held if the container was stopped on request, because a replacement may take them over, or if its restart
-    policy restarts it and it is not in a crash loop. The duration counts from the exit, so recording the exit late, or
-    in several attempts, does not prolong the hold.
+    A hold is needed if the container was stopped on request, because a replacement may take the ports over, or if its
+    restart policy restarts it and it is not in a crash loop. The duration counts from the exit, so recording the exit
+    late, or in several attempts, does not prolong the hold.
 
     Args:
         state: The container before its exit is recorded.

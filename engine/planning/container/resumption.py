@@ -43,7 +43,7 @@ class Fate(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 def is_resumable(state: ContainerState) -> bool:
-    """Return whether a container is started again after it was stopped in order to replace the supervisor process."""
+    """Return whether the engine tries to start a container again after stopping it to replace the supervisor."""
     return not _why_not_resumable(state)
 
 
@@ -66,7 +66,7 @@ def _why_not_resumable(state: ContainerState) -> str:
 def fates(containers: Sequence[ContainerState]) -> list[Fate]:
     """Return what a replacement of the supervisor process would do to each container that runs or is about to.
 
-    Each container comes after its dependencies.
+    Each container comes after its dependencies, except within a cycle.
     """
     found: dict[ContainerID, Fate] = {}
     for state in DependencyGraph(containers).in_start_order(state for state in containers if not is_stopped(state)):

@@ -210,7 +210,7 @@ def _edge_inputs(state: ContainerState) -> tuple[object, ...]:
 
 
 def awaited(dependencies: Iterable[Dependency], *, is_overdue: bool = False) -> tuple[Dependency, ...]:
-    """Return the dependencies that are not ready yet, and that a start therefore waits for.
+    """Return the dependencies that a start waits for: those that are not ready yet, but may soon be.
 
     With `is_overdue` (the time limit has passed), return only those that must run for the start to succeed.
     """
@@ -227,7 +227,10 @@ def for_the_record(dependencies: Iterable[Dependency]) -> tuple[Dependency, ...]
 
 
 def stopped_before(graph: DependencyGraph, states: Iterable[ContainerState]) -> dict[ContainerID, list[ContainerState]]:
-    """Map each container that a shutdown stops to its dependents among `states`, which must exit before it does."""
+    """Map each container in `states` to its dependents among them, which should exit before it is stopped.
+
+    Dependencies that are ignored because they form a cycle are left out.
+    """
     stopping = {state.container_id: state for state in states}
     dependents: dict[ContainerID, list[ContainerState]] = {container_id: [] for container_id in stopping}
     for state in filter(has_dependencies, stopping.values()):

@@ -28,7 +28,7 @@ def pull_reference(image: str, tag: str) -> tuple[Reference, bool]:
 def push_reference(image: str, tag: str) -> Reference:
     """Combine the parameters `image` and `tag` of a push into one reference. Raises Rejected(INVALID).
 
-    If neither has a tag, the reference has none, and all tags of the repository are pushed.
+    If neither has a tag, the reference has none. Unless it has a digest, it then stands for all tags of the repository.
     """
     reference = parse(image)
     if not tag:

@@ -74,7 +74,7 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
 class RemovalPlans:
     """Plans removals of images, given all images and containers.
 
-    No plan deletes an image that still belongs to a name which the plan was not asked to remove.
+    No plan deletes an image that would still belong to a name afterwards.
     """
 
     def __init__(self, claims: Claims) -> None:

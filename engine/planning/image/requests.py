@@ -10,7 +10,7 @@ from engine.drivers.interfaces.registry import Credentials
 
 
 class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request of `docker pull`.
+    """A request to pull an image, such as that of `docker pull` or of a build.
 
     Attributes:
         platform: The platform to pull. None selects the host's from an index, and accepts a single-platform image

@@ -1,6 +1,6 @@
 """Computes the disk usage of images, both for reports and for decisions about what to delete. Pure.
 
-An image is stored twice: as unpacked layers, and as the blobs that a push or a save sends. See
+An image can be stored twice: as unpacked layers, and as the blobs that a push or a save sends. See
 docs/internals/decisions/0013-sizes-on-disk.md.
 """
 
