@@ -1,6 +1,7 @@
 """Manages the files that are kept so that `docker undo` can restore removed containers, volumes and images.
 
-It measures their size. When an object can no longer be restored, it deletes the files and the object's encryption key.
+It measures the files of containers and volumes. When an object can no longer be restored, it deletes the files and the
+object's encryption key.
 """
 
 from __future__ import annotations
@@ -131,11 +132,14 @@ class KeptFileReactor:
         return await self._files.disk()
 
     async def discard_files(self, discards: Sequence[DiscardKept]) -> None:
-        """Free disk space by deleting files that were kept for `docker undo`, and return when they are gone.
+        """Free disk space by deleting files that were kept for `docker undo`.
 
         `discards` names the undo records to give up. Normally that is written to the event log first. If the disk is
         too full for that, the files are deleted first. A crash in between does no harm, because `docker undo` checks
-        that the files exist. Raises DriverError.
+        that the files exist.
+
+        If one of the records is needed again, none is given up. The files of an object that is still being removed are
+        deleted later, in the background. Raises DriverError.
         """
         store = self._store
         check = store.claims.guard_records(Deleter.UNDO_SPACE, [discard.kept_id for discard in discards])

@@ -2,8 +2,7 @@
 
 This makes their encrypted values in the event log, such as environment variables, unreadable. Each erasure needs an
 fsync of the key store and nothing waits for it, so erasures are batched for a second. After a crash, the next engine
-erases all keys whose objects no longer exist. If `docker undo` can restore an object, kept_files.py erases its key
-later.
+erases the keys that were left behind. If `docker undo` can restore an object, kept_files.py erases its key later.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ BATCH_S = 1.0
 
 
 class KeyReactor:
-    """Erases the encryption key of each container, volume or network after the event log records its removal."""
+    """Erases the encryption keys of removed containers, volumes and networks that `docker undo` cannot restore."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -111,9 +110,10 @@ class KeyReactor:
 
 
 def keys_in_use(views: Views) -> set[str]:
-    """Return the owner names, such as `container:ID`, of all encryption keys that must not be erased.
+    """Return the owner names, such as `container:ID`, of the encryption keys that are still needed.
 
     These keys belong to existing containers, volumes and networks, or to removed ones that `docker undo` can restore.
+    The keys of plugins are not included.
     """
     owners = {f"container:{state.container_id}" for state in views.containers}
     owners.update(state.secrets.owner for state in views.volumes if state.secrets)

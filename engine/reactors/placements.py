@@ -191,7 +191,10 @@ class Placements:
         return []
 
     async def probe(self) -> list[Condition]:
-        """Record new mount points and links in the data root, and return a problem report for each missing disk."""
+        """Record new mount points and links in the data root, and return a problem report for each missing disk.
+
+        The disks of removed volumes are left out. For the data root's own disk, see `root_conditions`.
+        """
         try:
             await self.observe(self._store.views.volumes)
             missing = await self._all_missing()

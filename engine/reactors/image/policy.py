@@ -1,8 +1,8 @@
 """Enforces the image policy, which says which images are allowed and who must have signed them.
 
-A pull verifies the image's signature, and records it with the image. Each later use of the image checks the recorded
-signatures against the current policy. Only a pull adds new signatures, so `docker tag` or `docker load` cannot make an
-image look signed. See docs/guides/signed-images.md.
+If the policy requires a signature, a pull verifies it and records it with the image. When a container is created or a
+build uses the image, the recorded signatures are checked against the current policy. Only a pull adds new signatures,
+so `docker tag` or `docker load` cannot make an image look signed. See docs/guides/signed-images.md.
 """
 
 from __future__ import annotations
@@ -178,8 +178,8 @@ class PolicyEnforcer:
     async def check_plugin(self, plugin: PluginState) -> None:
         """Check a plugin against the policy's rule for the repository from which it was pulled.
 
-        The plugin's local name (`--alias`) is checked too if it names a repository that has a rule, or if the plugin
-        was not pulled.
+        The plugin's local name (`--alias`) is checked too if the plugin was not pulled, or if the name contains a slash
+        and a rule other than the default covers it.
         """
         if self.policy is None:
             return

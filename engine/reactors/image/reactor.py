@@ -50,7 +50,7 @@ from engine.reactors.placements import Placements
 
 
 class ImageReactor:
-    """The entry point for all operations on images, such as pull, push, load and removal.
+    """The entry point for operations on images, such as pull, push, load and commit.
 
     It creates the object for each operation and delegates to it. Call `recover` first, and then start `run`.
 

@@ -20,7 +20,7 @@ _DIGEST = regexp.compile(r"sha256:[0-9a-f]{64}")
 class RegistryQueries:
     """Read-only requests to registries, such as a login check, a search, or looking up the digest of a tag.
 
-    The methods pass on the errors of the `Registry` driver.
+    Except for `config`, the methods pass on the errors of the `Registry` driver.
     """
 
     def __init__(self, registry: Registry) -> None:

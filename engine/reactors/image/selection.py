@@ -25,7 +25,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The content that a push or a save sends for one image name.
 
     Attributes:
-        target: The index or manifest that is sent. After a push, the name `repository@digest` refers to it.
+        target: The selected local index or manifest. After a push, the name `repository@digest` refers to it.
         images: The images to send. The first is the one that the name selects if no platform is given.
         index: The descriptor of the index; None if a single image is sent.
         attachments: The attestations and artifacts of that index.
@@ -61,7 +61,8 @@ class Selector:
         """Select what `docker push` sends for a tag.
 
         With a `platform`, that is the image for this platform. Otherwise it is the tag's whole index, if all its parts
-        are stored locally. If parts are missing, it is the only local image, or the one for the host's platform.
+        are stored locally. If parts are missing, it is the only local image, or the one for the host's platform. For a
+        tag without an index, it is the tag's image.
 
         Raises:
             Rejected: NOT_FOUND if the tag or platform is missing. CONFLICT if an incomplete index has several local
@@ -85,7 +86,8 @@ class Selector:
     async def for_save(self, text: str, platforms: Sequence[Platform], hold: Hold) -> Selection:
         """Select what `docker save` writes for a name: its index with all local images, or with those for `platforms`.
 
-        If `platforms` selects exactly one image, that image is saved without the index.
+        A single image is saved without an index if the name has none, or if `platforms` selects exactly one image. That
+        also happens if the index does not list the only local image, and in the case described at `is_classic`.
 
         Raises:
             Rejected: NOT_FOUND, or CONFLICT if the index cannot be saved.

@@ -1,4 +1,4 @@
-"""Creates the networks that every engine has: `bridge`, `host` and `none`.
+"""Creates the default networks: `host`, `none` and, unless the configuration turns it off, `bridge`.
 
 At its first start, the engine records them in the event log, and the network reactor creates them like any other
 network. If the configuration of `bridge` has changed at a later start, the network is redefined, unless containers are
@@ -36,17 +36,16 @@ _CAUSE = Cause(actor="reactor:defaults", correlation="start-up")
 async def ensure_default_networks(
     store: StateStore, networks: NetworkReader, config: DaemonConfig, *, host_id: str, host: HostRanges
 ) -> dict[str, NetworkID]:
-    """Append the default networks that are missing. Idempotent.
+    """Record the missing default networks, and redefine or remove `bridge` if its configuration has changed.
 
-    Call it before the network reactor runs; it does not wait for the bridges.
+    It is idempotent. Call it before the network reactor runs; it does not wait for the bridges.
 
     Args:
         store: The log and its projections.
         networks: The driver from which the addresses of an existing bridge are read.
         config: The configuration with the settings of the default bridge.
         host_id: Determines the host's own IPv6 pool.
-        host: The address ranges of the host's routes, which the bridge avoids. If they include the `docker0` of an
-            earlier engine, the next pool is used.
+        host: The address ranges of the host's routes. They are avoided if a new subnet is chosen for the bridge.
 
     Returns:
         The ids of the networks by name.

@@ -1,4 +1,4 @@
-"""Records which resources network and IPAM plugins have allocated for the engine, so that none is leaked.
+"""Records which resources network and IPAM plugins have allocated for the engine, so that they can be released.
 
 Such a resource is called a grant. Examples are an address pool, an address, a network and an endpoint. The list of
 grants (the ledger, aggregates/network/grants.py) is in a node's event log or in the swarm's.
@@ -56,7 +56,8 @@ class Execute(Protocol):
 class GrantLedger:
     """Tracks the resources (grants) that network plugins allocate, such as addresses, and releases them again.
 
-    If the event log cannot be written, methods retry until it can. They raise DriverError if a plugin call fails.
+    If the event log cannot be written, methods retry until it can. A failed plugin call raises DriverError. A release
+    is the exception: it raises only if the plugin was not reached, and otherwise counts as done.
     """
 
     def __init__(self, plugins: NetworkPlugins, log: EventReader, execute: Execute) -> None:

@@ -181,7 +181,8 @@ def gateways_of(planned: Iterable[Join]) -> frozenset[str]:
 def needs_gateway(planned: Sequence[Join]) -> bool:
     """Return whether a container must also be connected to `docker_gwbridge` to reach the outside.
 
-    That is the case if a network plugin asks for it, and none of the container's networks provides a default route.
+    That is the case if none of the container's networks provides a default route, and one of them is a plugin's network
+    that is not internal. The plugin can turn this off with `DisableGatewayService`.
 
     Source: moby needDefaultGW.
     """

@@ -19,7 +19,7 @@ from engine.planning.network.host_ranges import HostRanges
 class NetworkPlanning:
     """Gathers what is needed to plan a new network: the host's routes, and the available drivers and plugins.
 
-    All code that creates networks shares one instance. It only reads. Methods raise DriverError.
+    The engine has one instance. It only reads. Methods raise DriverError.
 
     Attributes:
         routes_at_start: The destinations in the host's routing table when the engine started. `NetworkReactorGroup`

@@ -90,8 +90,8 @@ class PluginNetworks:
     async def catch_up(self, network_id: str) -> None:
         """Tell a network's plugins about changes that they have missed.
 
-        After an engine restart, the IPAM plugin is reminded of the addresses in use. Then the plugins are told to free
-        the resources of removed endpoints, and of the network itself if it has been removed.
+        After an engine restart, the IPAM plugin is reminded of the addresses in use, if it asks for that. Then the
+        plugins are told to free the resources of removed endpoints, and of the network itself if it has been removed.
         """
         network = self._store.views.networks.get(network_id)
         if network is not None and self.grants.ipams.awaits_replay(network_id):

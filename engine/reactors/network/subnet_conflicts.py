@@ -11,7 +11,7 @@ from engine.reactors.network.joins import spec_of
 
 
 async def subnet_conflicts(driver: NetworkReader, networks: Iterable[NetworkState]) -> list[Condition]:
-    """Return a problem report for each network that is unreachable because the host routes its subnet elsewhere."""
+    """Return a problem report for each bridge network that is cut off because the host routes its subnet elsewhere."""
     specs = [spec_of(state) for state in networks]
     rivals = await driver.rival_interfaces(specs) if specs else {}
     return [
@@ -28,6 +28,6 @@ async def subnet_conflicts(driver: NetworkReader, networks: Iterable[NetworkStat
 
 
 async def subnet_warnings(driver: NetworkReader, networks: Iterable[NetworkState | None]) -> list[str]:
-    """Return a warning for each user-defined network whose subnet the host routes to another interface."""
+    """Return a warning for each user-defined bridge network whose subnet the host routes to another interface."""
     user_defined = (state for state in networks if state and state.settings.name not in ("bridge", "host", "none"))
     return [f"{conflict.cause}. {conflict.remedy}" for conflict in await subnet_conflicts(driver, user_defined)]
