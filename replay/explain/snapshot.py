@@ -29,7 +29,7 @@ def why_snapshot(log: Log, stream: str, times: LocalTime) -> Explanation:
 
 
 def snapshot_changes(log: LogReader, volume: str) -> Iterator[Change]:
-    """Yield a line for `replay why VOLUME` for each time that a snapshot of the volume was taken or restored."""
+    """Yield a line for `replay why VOLUME` for each snapshot taken of the volume, and each restore or clone into it."""
     for stream in log.streams(f"snapshot:{volume}@"):
         for first, *others in _lives(log, stream):
             assert isinstance(first.event, snapshot.SnapshotRequested)

@@ -61,7 +61,10 @@ def _living_states(engine_state: StateAt) -> dict[str, Any]:
 
 
 def fields_between(before: dict[str, Any], after: dict[str, Any]) -> Iterator[FieldChange]:
-    """Compare two states, given as nested dictionaries, and yield the innermost fields that differ."""
+    """Compare two states, given as nested dictionaries, and yield the innermost fields that differ.
+
+    A list whose length has changed counts as one field.
+    """
     return _fields("", before, after)
 
 

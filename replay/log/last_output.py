@@ -45,6 +45,8 @@ def last_output(
 
     A repeated line, as in a restart loop, is returned once. Lines up to `MARGIN_NS` after `until_ns` are included, but
     never lines after `next_start_ns`, which belong to the next run.
+
+    Only the last `TAIL_BYTES` of the two newest log files are searched, and lines are cut at `LENGTH_MAX` characters.
     """
     log = state.host.log_config
     folder = str(data_root / "containers" / state.container_id)

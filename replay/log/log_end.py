@@ -13,7 +13,7 @@ LOCK = "lock"
 
 
 def grows(path: Path) -> bool:
-    """Return whether a running engine is writing to the log at this path, by testing the engine's lock file.
+    """Return whether a running engine is writing to the host's log at this path, by testing the engine's lock file.
 
     Without permission to open the lock file, the answer is True.
     """

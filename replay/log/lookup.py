@@ -1,4 +1,4 @@
-"""Finds an object by its name or id without reading the whole log.
+"""Finds an object by its name or id, usually without reading the whole log.
 
 Kinds are tried in the order of `docker inspect`: container, image, network, volume. If several objects have had the
 name, the current owner is selected, or else the most recent one. A Compose project is tried last, except that it wins
@@ -35,7 +35,8 @@ def find_stream(log: LogReader, reference: str, *, any_project: bool = False) ->
         any_project: Also find a Compose project that has never been upgraded. Its stream, `upgrade:NAME`, is empty.
 
     Returns:
-        None if the reference may be an image id or a digest. The caller must then search the whole log.
+        None if no name matches and the reference contains a colon, as in `volume:db`, or may be an image id. The caller
+        must then search the whole log.
 
     Raises:
         NotFoundError: No object matches, or several do.

@@ -1,6 +1,7 @@
 """Parses *moments*, with which a user names a point in the log: a position, a time, or a duration before now.
 
-`@412` and `412` are positions, and `now` is the latest position. Everything else is a time (engine/lib/times.py).
+`@412` is a position, and so is `412` if the log is that long. `now`, `head` and `end` mean the latest position.
+Everything else is a time (engine/lib/times.py).
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def parse_moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None
         edge: 0 for the beginning of a range, 1 for its end, None for a single moment.
 
     Raises:
-        MomentError: The text is invalid, or lies in the future or past the log's end.
+        MomentError: The text is invalid, a time in the future, or a position past the log's end.
     """
     head = reader.head
     text = text.strip()

@@ -69,7 +69,9 @@ class AmbiguousNameError(NotFoundError):
 
 
 class StateAt:
-    """The state of every object at a position in the log, including removed objects, and all names that each has had.
+    """The states and names of objects at a position in the log, as far as the applied events show them.
+
+    An object keeps its entry when an event removes it.
 
     Attributes:
         position: The position of the last event that was applied.
@@ -147,7 +149,7 @@ class StateAt:
         return self.deciders[stream.partition(":")[0]].terminal(self.states[stream])
 
     def living(self, kind: str) -> list[Any]:
-        """Return the states of all objects of one kind, such as `container`, that still exist, oldest first."""
+        """Return the states of all objects of one kind, such as `container`, that still exist."""
         prefix = f"{kind}:"
         return [state for stream, state in self.states.items() if stream.startswith(prefix) and not self.ended(stream)]
 
@@ -212,8 +214,8 @@ def state_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int,
 def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> StateAt:
     """Return the state of the objects at a position, starting from the last saved state snapshot before it.
 
-    This is faster than `state_at`, which replays the whole log. But the result lacks objects that were removed before
-    the snapshot, and names that objects lost before it.
+    This is faster than `state_at`, which replays the whole log. But the result may lack removed objects, and names
+    that objects no longer have.
 
     `deciders` selects the kinds of object. If it includes images, image names and manifests are added.
     """

@@ -74,7 +74,7 @@ def find(log: LogReader, reference: str) -> str:
     """Return the event stream of the swarm object that a user has named.
 
     `reference` is a name, an id or an id prefix, optionally after a kind, as in `service:web`. The word `swarm` means
-    the swarm itself.
+    the swarm itself, unless an object has that name.
 
     Raises:
         UnknownNameError: No object matches.

@@ -39,7 +39,7 @@ def _reason(dependency: Dependency) -> str:
 
 
 def of_dependencies(event: Event) -> str:
-    """Describe an event that a container's dependencies or its bad health have caused, such as a delayed start.
+    """Describe an event about a container's dependencies, its lost network, or its postponed restart when unhealthy.
 
     The result is "" for any other event.
     """

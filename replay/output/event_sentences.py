@@ -68,7 +68,7 @@ def actor(text: str) -> str:
 def sentence(recorded: Recorded) -> str:
     """Describe what an event did to its object, as in `asked to start (run 2)`.
 
-    The text leaves out the object's name, the actor and the time, which are printed beside it.
+    The text is meant to be printed beside the object's name, the actor and the time.
     """
     event = recorded.event
     return of_dependencies(event) or _own_sentence(event) or _of_any(event)

@@ -1,4 +1,4 @@
-"""Gives `replay serve` the live data that the log lacks: the resource usage and the output of containers.
+"""Gives `replay serve` the live data that the log lacks, such as the resource usage and the output of containers.
 
 It reads the data through the engine's API. With `--control`, it also sends the user's actions to that API. Usage
 samples are kept in memory.

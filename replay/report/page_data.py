@@ -1,7 +1,7 @@
 """The data of the report: rows, events, the state after each event, and its cause.
 
-The events of an exec are shown in its container's row. Bookkeeping streams, such as name and port reservations, have no
-row, because other events already show the same facts.
+The events of an exec are shown in its container's row. Refused requests share one row. Other kinds of stream that are
+not in `LANES`, such as builds and name reservations, have no row.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ class Lane(msgspec.Struct, kw_only=True):
         status: The object's status before the first event on the page.
         says: Other facts about the object before the first event on the page, as pairs of name and value.
         node: The id of the swarm node that the object belongs to, or "".
-        group: The heading under which the row is shown: the name of that node, or else the name of the log.
+        group: The heading under which the row is shown: the name of that node. Without a node, it is the log's name on
+            a page of several logs, and else "".
         container_group: The name of a container's project, stack, pod or allocation.
     """
 
@@ -138,9 +139,10 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
     """All data of a page, in the form that the page's JavaScript reads.
 
     Attributes:
-        head: The last position that was read.
-        cut: The number of older events that are not on the page.
-        host: The host's name, or "" if the log does not have it.
+        head: The last position that was read. A page of several logs numbers its events itself, and has the last number
+            here.
+        cut: How many older events were read, but left out of `marks` because of the limit on their number.
+        host: The host's name, or "" if it is unknown. On a page of several logs, it is `swarm` or `hosts`.
         failures: The failures, newest first.
         cards: The containers that exist at `head`.
         errors: A description of each problem (condition) with the severity `error` that the engine had at `head`.
@@ -160,7 +162,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LaneBuilder:
-    """Turns the events of one log into the page's timeline: a row (`Lane`) per object, and a `Mark` per event.
+    """Turns the events of one log into the page's timeline: rows (`Lane`) for objects, and a `Mark` per shown event.
 
     Args:
         engine_state: The state of all objects before the first event. The builder updates it in place as it adds

@@ -1,7 +1,7 @@
 """Converts events to the rows of the tables, in one pass.
 
-No encryption key is read, so encrypted values stay masked. If retention has removed the first events of an object, its
-remaining events get rows only in the table `events`.
+No encryption key is read, so encrypted values stay masked. If retention has removed the first events of an object, the
+object gets no row, but its remaining events are in the table `events`.
 """
 
 from __future__ import annotations

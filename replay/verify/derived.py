@@ -3,7 +3,7 @@
 The whole log is folded once. The hashes in the log only prove that a snapshot is the file that the engine wrote.
 Folding the events again proves that its content is right. The comparison runs only if the log's hash chain is valid.
 
-Derived data that another version of the code wrote is reported but not compared, because this version would not use it.
+Derived data that another version of the code wrote is not compared, because this version would not use it.
 """
 
 from __future__ import annotations
@@ -84,9 +84,9 @@ def read_views(path: Path) -> SavedViews:
 def check(path: Path, saved: SavedViews, find: Find, note: Note, feed: FeedComparison | None = None) -> None:
     """Replay the log at `path`, and check that the data which the engine has computed from it is correct.
 
-    That data is the state snapshots in the archive, the contents of views.db (`saved`), and the stored messages of
-    `/events` (`feed`). Differences are passed to `find`, and what could not be compared to `note`. Blocks for some
-    microseconds per event.
+    That data is the state snapshots in the archive, the object states in views.db (`saved`), and the stored messages of
+    `/events` (`feed`). Differences are passed to `find`. `note` is told if unknown or deleted events prevent a
+    comparison. Blocks for some microseconds per event.
     """
     codec = EventCodec(event for decider in EVERY_DECIDER for event in decider.events)
     try:

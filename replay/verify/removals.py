@@ -32,8 +32,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 def read(rows: Iterable[Row]) -> tuple[Record, ...]:
     """Decode the `SegmentRecorded` events, which describe the archive's files, from stored rows.
 
-    Unreadable rows are skipped. `check` still notices them, because the recorded hash of the list of archive files, or
-    a count of removed events, then does not match.
+    Unreadable rows are skipped.
     """
     parsed = []
     for position, stream, _, topic, state in rows:

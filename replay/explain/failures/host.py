@@ -57,8 +57,7 @@ _TROUBLES = (
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     """Yield the events from position `first` on that may be needed to list a host's failures.
 
-    This is a filter for the input of `failures`. Few events pass it even on a busy host, so the caller need not keep
-    the whole range in memory.
+    This is a filter for the input of `failures`. With it, the caller need not keep the whole range in memory.
     """
     has_refusals = False
     latest = 0
@@ -76,7 +75,7 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
 def failures(
     log: Log, events: Sequence[Recorded], network_name: Callable[[str], str], *, log_end: int = 0
 ) -> tuple[Failure, ...]:
-    """Return what went wrong on a host during a range of its log, newest first.
+    """Return what went wrong on a host during a range of its log, newest first, at most `FAILURES_MAX` failures.
 
     Args:
         log: The host's log. A container's earlier events are read from it.

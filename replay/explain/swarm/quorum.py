@@ -11,7 +11,7 @@ from replay.output.local_time import LocalTime, duration
 
 
 def outages(events: Iterable[Recorded]) -> list[Failure]:
-    """Return one `Failure` for each period in which the manager had no leader, oldest first."""
+    """Return one `Failure` for each recorded period in which the manager had no leader, oldest first."""
     by_start = {}
     open_since = None
     for recorded in events:

@@ -230,7 +230,10 @@ class TaskExplainer:
         )
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
-        """Yield the task failures in `events`. Tasks of one service that had the same error count as one failure."""
+        """Yield the latest task failures in `events`, newest first, at most `FAILURES_MAX`.
+
+        Tasks of one service that had the same error count as one failure.
+        """
         by_error: dict[tuple[str, str], list[Recorded]] = {}
         for recorded in events:
             if isinstance(recorded.event, task.TaskEnded | task.TaskReported):
