@@ -2,7 +2,7 @@
 
 A package imports only those below it:
 
-    cli                  one module per command; parses arguments and prints
+    cli                  the commands; parses arguments and prints
     report, sql, verify  the HTML page, SQL tables, proofs and backups
     explain              the sentences of `replay why`
     history              timelines, differences and blame

@@ -77,7 +77,10 @@ class RetentionPolicy:
         return terms
 
     def unconditional_terms(self, cause: Cause) -> keeping.Terms:
-        """Return terms that keep a removed object for `docker undo` for the configured time, even if space is short."""
+        """Return terms for keeping a removed object for `docker undo`, even if undo is turned off or space is short.
+
+        The limits of undo can still discard the object later, before the configured time is over.
+        """
         now_ns = self._store.clock.now_ns()
         return keeping.Terms(
             kept_id=KeptID(self._store.entropy.hex_id()),
@@ -90,7 +93,8 @@ class RetentionPolicy:
         """Add an object to the list of removals in `docker undo`, marked as one that cannot be restored.
 
         `reason` explains why. By default it says that objects of this kind are not kept. An error in writing the entry
-        is ignored, so that the removal itself does not fail.
+        is ignored, so that the removal itself does not fail. Nothing is added if undo is turned off, or if an
+        orchestrator such as the kubelet removes the object.
         """
         terms = await self.terms_for(cause)
         commands = keeping.only_listed(terms, kind, name[:NAME_LENGTH_MAX], reason or f"{kind.value}s are not kept")

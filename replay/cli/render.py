@@ -254,7 +254,7 @@ def steps(out: Console, explanation: Explanation, names: Labeller) -> None:
 
 
 def rebuilt(out: Console, build: Rebuilt) -> None:
-    """Print the answer of `replay why-rebuilt`: each build step that did not come from the cache, and the reason."""
+    """Print the answer of `replay why-rebuilt`: build steps that did not come from the cache, and the reasons."""
     name = f" of {', '.join(build.names)}" if build.names else ""
     out.print(f"[bold]build {build.build_id[:12]}{escape(name)}[/]  [dim]{clock_time(build.at)}[/]")
     for reason in build.done:

@@ -1,8 +1,8 @@
 """Answers `replay why DIGEST`: says what uses an image layer or a blob, or what used it last.
 
 The digest may be that of the blob, or the layer's DiffID or ChainID. The engine has no reference counts. It keeps a
-layer or blob while an image, a container or a lease (a temporary claim, as by a pull) refers to it, and then deletes
-it.
+layer or blob while something refers to it: an image, a container, a lease (a temporary claim, as by a pull), or a
+removed image that `docker undo` can restore.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _INTERRUPTIONS = (image.ImageRemoveRequested, transfer.TransferInterrupted)
 
 
 def mentioned(event: Event) -> frozenset[str]:
-    """Return the digests of all blobs and layers that an event refers to."""
+    """Return the digests of the blobs and layers under which `replay why DIGEST` lists an event."""
     match event:
         case image.ImageAdded():
             parts = [part.digest for part in (event.config, event.manifest) if part is not None]

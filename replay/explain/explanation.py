@@ -49,7 +49,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         lately: `before` holds the object's most recent changes, and is headed "lately" instead of "shortly before".
             A container has this only while it runs. Images, networks and volumes have it even after their removal.
         facts: Further lines, as pairs of name and value.
-        steps: All related events, if they were requested.
+        steps: The related events. They may be left out unless `--all` or `--json` asks for them.
     """
 
     stream: str

@@ -2,7 +2,7 @@
 
 The comparison runs at every start of the engine, on request, and when a driver notices a change. This module computes
 what should exist according to the log (the ledger), and passes that to inspectors. Each inspector checks and repairs
-one part of the machine. Each difference (`drift.found`) and the result of its repair are recorded as events. See
+one part of the machine. A repair records the differences (`drift.found`) and its results as events. See
 docs/internals/design/recovery.md.
 """
 
@@ -173,7 +173,7 @@ class Drift:
         """Return the differences that recovery is about to repair as a side effect, so that they can be recorded.
 
         Recovery creates some kernel objects again without checking whether they exist. Only the inspectors of drivers
-        know these objects. After a reboot all of them are missing, which is not drift, so nothing is returned then.
+        know these objects. If the firewall table itself differs, as after a reboot, nothing is returned.
         """
         ledger = self._ledger(recovering=True)
         findings = await self._inspect_once(ledger, self._kernel_inspectors)

@@ -149,7 +149,7 @@ def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
 
 
 class KeptInspector:
-    """Checks the files kept for `docker undo`: finds folders without an undo record, and records without files."""
+    """Finds volume folders kept for `docker undo` that have no undo record, and records whose files are missing."""
 
     def __init__(self, store: StateStore, files: KeptFiles, layers: LayerReader, placements: Placements) -> None:
         self._store = store

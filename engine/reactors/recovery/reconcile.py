@@ -1,8 +1,8 @@
-"""Start-up recovery: brings the event log and the machine into agreement before the engine does anything else.
+"""Start-up recovery: brings the event log and the machine into agreement before the reactors start.
 
 It takes over containers that still run, records those that have vanished as lost, and finishes interrupted operations
-(docs/internals/design/recovery.md). drift.py then repairs any remaining differences. After an orderly shutdown, the
-same steps run but find nothing to repair.
+(docs/internals/design/recovery.md). drift.py then repairs any remaining differences. The same steps run after an
+orderly shutdown.
 
 The comparison (`compare`) is pure. `Reconcile.run` gathers its input and acts on the result.
 """

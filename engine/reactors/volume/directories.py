@@ -25,7 +25,7 @@ NAME = "volumes"
 
 
 def must_have_directory(volume: VolumeState) -> bool:
-    """Return whether a volume's directory is known to have been created, so that its absence means lost data."""
+    """Return whether a volume keeps its data in a directory that was created, so that its absence means data loss."""
     return volume.status is VolumeStatus.READY and volume.is_prepared and has_own_files(volume)
 
 
@@ -50,8 +50,8 @@ class VolumeDirectories:
     async def create_even_if_lost(self, volume: VolumeState) -> None:
         """Create a volume's directory, even if an earlier one has disappeared with its data.
 
-        Use this only when all of the volume's data is about to be replaced. The caller must have checked that the
-        volume's disk is mounted.
+        Use `create` instead, unless all of the volume's data is about to be replaced. The caller must have checked that
+        the volume's disk is mounted.
         """
         is_gone = partial(self._store.views.volumes.is_gone, volume.name)
         await self._volumes.create(volume.name, volume.local_options, unless=is_gone)
@@ -71,7 +71,10 @@ class VolumeDirectories:
                 raise DriverError("use volume", message, kind=ErrorKind.CONFLICT, retriable=True)
 
     async def probe(self) -> list[Condition]:
-        """Return a problem report for each volume whose directory existed once but has disappeared."""
+        """Return a problem report for each volume whose directory existed once but has disappeared.
+
+        Volumes that are mounts or links to another place are skipped. They are checked when they are used.
+        """
         try:
             await self._placements.require([DataFolder.VOLUMES])
             # A disk that does not answer would hide the others, so mounts and links are examined only at their use.

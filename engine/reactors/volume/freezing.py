@@ -46,7 +46,7 @@ class DuringPause(NamedTuple):
 class Freezer:
     """Pauses the containers that write to a volume or folder while a snapshot of it is completed.
 
-    Only one snapshot request is handled at a time. Otherwise one request could rely on a pause that another is about to
+    Snapshot requests take turns for this step. Otherwise one request could rely on a pause that another is about to
     end.
     """
 

@@ -1,4 +1,4 @@
-"""Mounts volumes that have a device, such as an NFS share, while they are in use, and unmounts them afterwards.
+"""Mounts volumes that have a plugin or a device, such as an NFS share, for their use, and unmounts them afterwards.
 
 A volume is in use while a container with it is starting or running. It is also in use while `docker cp` accesses it
 through a stopped container, and while a new container's volumes are filled from its image. This module does not track
@@ -129,7 +129,7 @@ class VolumeMounts:
             logger.warning("volume %s stays mounted: unmounting it timed out", volume.name)
 
     async def wait_for_data(self, state: ContainerState) -> None:
-        """Wait until a container's volumes and bind-mounted folders can be used, and check that they are present.
+        """Wait until a container's volumes and bind-mounted folders can be used.
 
         They cannot be used while a snapshot of them is being completed or restored, or while `docker undo` restores
         them.

@@ -160,7 +160,7 @@ class SnapshotReactor:
         return demoted
 
     async def rehearse_restore(self, snapshot: SnapshotState) -> None:
-        """Check in advance that restoring a snapshot would not fail halfway, and raise DriverError if it would.
+        """Raise DriverError if the file system would refuse the files, owners or modes that restoring a snapshot needs.
 
         Only a restore that overwrites files in place is checked. One that exchanges the whole directory cannot stop
         halfway.
@@ -171,9 +171,9 @@ class SnapshotReactor:
             )
 
     async def restore_warnings(self, snapshot: SnapshotState) -> list[str]:
-        """Return a warning if a snapshot has files owned by `nobody` (65534).
+        """Return a warning if the engine runs in a user namespace, and a snapshot has files of `nobody` (65534).
 
-        Their real owner may be outside the engine's user namespace, so a restore may not bring that owner back.
+        Their real owner may be outside that namespace, so a restore may not bring that owner back.
         """
         if path := await self._files.find_unknown_owner(snapshot.spec.snapshot_id):
             problem = f"{snapshot.reference} has files whose user or group is nobody (65534), such as {path!r}"

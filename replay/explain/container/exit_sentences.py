@@ -61,8 +61,8 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         at: The time of the end, in ns.
-        failure: No user wanted the run to end. For example, it crashed, or the engine stopped it at a limit.
-        with_host: The host or the engine failed, and the container ended with it.
+        failure: Something went wrong. For example, the program crashed, or the engine stopped it at a limit.
+        with_host: The run is known to have ended because the host crashed or the engine's supervisor process died.
         mentions: The types of events that `text` already describes, so that the explanation does not list them again.
     """
 
@@ -249,7 +249,7 @@ def _unobserved_ending(run: Run, exited: c.ContainerExited, host_events: HostEve
 
 
 def went_down(seen_at: int, times: LocalTime) -> str:
-    """Return a sentence, without its full stop, which says that the host went down without a shutdown.
+    """Return a text, without its final full stop, which says that the host went down without a shutdown.
 
     The log has no exact time for such a failure. `seen_at` is when the host was last known to be up, in ns, or 0.
     """

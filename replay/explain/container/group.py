@@ -151,7 +151,7 @@ class _Member:
 def why_group(
     log: Log, found: Members, times: LocalTime, data_root: Path | None = None, *, log_end: int = 0
 ) -> Explanation:
-    """Explain a Kubernetes pod or a Nomad allocation through one of its containers, and list the status of all.
+    """Explain a Kubernetes pod or a Nomad allocation through one of its containers, and list each member's status.
 
     A container that failed is preferred. Further preferences are for an application's container over the sandbox, for
     one that runs, and for the one that started or ended last.

@@ -57,5 +57,8 @@ def series_of(state: ContainerState) -> str:
 
 
 def slot_of(config: ContainerConfig) -> str:
-    """Return the service and replica of a swarm task's container, such as `web.1`; "" for other containers."""
+    """Return the service and replica of a swarm task's container, such as `web.1`; "" for other containers.
+
+    A task of a global service has its node's id in place of the replica's number.
+    """
     return (config.labels or {}).get(TASK_NAME, "").rpartition(".")[0]

@@ -51,7 +51,7 @@ def recent_changes(
 ) -> tuple[Change, ...]:
     """Return the most important changes around a container's current state, such as a new memory limit, oldest first.
 
-    `verdict` has the main sentences of `replay why`. Changes that those sentences already report are left out.
+    `verdict` has the main sentences of `replay why`. The types of events in its `mentions` are left out.
     """
     changes = [
         *_replacement(log, history, verdict),

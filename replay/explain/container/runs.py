@@ -80,8 +80,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     def ended_at(self) -> int:
         """The time (ns) at which this run exited or failed to start; 0 if it has not ended.
 
-        Normally this is when the event was recorded, so that it matches `replay log`. If the event was recorded much
-        later, as when no engine was running, the time of the exit itself is used.
+        Normally this is when the event was recorded, so that it matches `replay log`. If the event was recorded a
+        second or more later, as when no engine was running, the time of the exit itself is used.
         """
         if self.end is None or not isinstance(self.end.event, c.ContainerExited | c.ContainerStartFailed):
             return 0
@@ -105,7 +105,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def restart(self) -> Recorded | None:
-        """The event with which the restart policy scheduled a restart after this run; None if it did not."""
+        """The event that scheduled an automatic restart after this run; None if there is none.
+
+        The cause is the restart policy, or the engine's restart of a container that is unhealthy or has lost its
+        network. `docker restart` and a start at the engine's boot do not count.
+        """
         scheduled = self.last(c.ContainerRestartScheduled)
         if scheduled is None or not isinstance(scheduled.event, c.ContainerRestartScheduled):
             return None
@@ -125,9 +129,10 @@ class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def restarts(self) -> tuple[Run, ...]:
-        """The runs of the container's latest restart loop, oldest first. The restart policy restarted each of them.
+        """The runs of the restart loop that leads up to the container's last run or includes it, oldest first.
 
-        The loop does not reach back beyond a start that a client requested, or beyond a run longer than `LONG_RUN_NS`.
+        An automatic restart was scheduled after each of them. The loop does not reach back beyond a start that a client
+        requested, or beyond a run longer than `LONG_RUN_NS`.
         """
         series: list[Run] = []
         following: Run | None = None
@@ -239,7 +244,7 @@ def unhealthy_since(run: Run) -> Recorded | None:
 
 
 def unhealthy_restart(run: Run) -> Recorded | None:
-    """Return the event with which the engine asked to restart this run as unhealthy; None if there is none."""
+    """Return the engine's request to restart this run because it was unhealthy or had lost its network, or None."""
     for recorded in run.events:
         if isinstance(recorded.event, c.ContainerStopRequested) and recorded.event.unhealthy_restart:
             return recorded

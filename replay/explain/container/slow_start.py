@@ -1,7 +1,8 @@
 """Names the phases of a container's latest start, if it was slow.
 
-A start lasts until the container runs or, if it has a health check, until it is healthy. A container's first start also
-includes the pull of its image, if the same client pulled the image and created and started the container.
+A start lasts until the container runs or, if a health check has passed since, until it first became healthy. A
+container's first start also includes the pull of its image, if the same client pulled the image shortly before it
+created the container, and then started it.
 """
 
 from __future__ import annotations
