@@ -1,4 +1,4 @@
-"""Prepares the OCI runtime spec for a container, an exec or a build step.
+"""Prepares the OCI runtime spec for a container, an exec, a build step or a plugin.
 
 This module gathers the inputs: it looks up the user, the devices and any namespaces shared with other containers, and
 it decrypts the environment. Pure functions in engine/formats/oci then build the spec.
@@ -58,7 +58,7 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
     """The values from which the spec of a process is built.
 
     Attributes:
-        owner_id: The id of the container or build step.
+        owner_id: The id of the container, the build step or the plugin's process.
         env: The environment, decrypted.
         files: The host paths of generated files, by their path in the container.
         shared: The namespaces of the host or of other containers that the process joins.

@@ -62,7 +62,7 @@ class Thaw(Effect, frozen=True, kw_only=True):
 
 
 class Update(Effect, frozen=True, kw_only=True):
-    """Apply the changes of a `docker update` to a running container. `number` counts the container's updates."""
+    """Apply the changes of a `docker update` to a running container. `number` identifies the update."""
 
     run: int
     number: int
@@ -95,7 +95,7 @@ class LeaveNetwork(Effect, frozen=True, kw_only=True):
 
 
 class Remove(Effect, frozen=True, kw_only=True):
-    """Delete the files of a stopped container, and complete its removal."""
+    """Complete the removal of a stopped container, and delete its files unless they are kept for `docker undo`."""
 
 
 class Restart(Effect, frozen=True, kw_only=True):

@@ -83,8 +83,8 @@ class PolicyStarts:
     async def wait_for_starts(self, states: Iterable[ContainerState]) -> None:
         """Wait until the imminent starts of these containers have succeeded or failed.
 
-        A start is imminent if it is in progress or due within a second. Containers that are waiting for a dependency
-        are skipped.
+        A start is imminent if it is in progress or due within a second. This does not wait for the retry of a failed
+        start, or for containers that are waiting for a dependency.
         """
         store = self._store
         now_ns = store.clock.now_ns()

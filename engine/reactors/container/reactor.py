@@ -3,9 +3,9 @@
 After each event of a container, plan.py computes the necessary actions (effects), and this module passes them to their
 handlers. Effects already in progress continue. The reactor also starts the tasks that record exits.
 
-Two actions are triggered by an event instead of a state. A signal that does not end the container, such as SIGHUP, is
-sent when its event is seen, and is lost in a crash. The ports of a removed `--link` are closed when its event is seen,
-or after a crash when the next engine takes over the container.
+Some actions are triggered by an event instead of a state. A `docker kill` signal other than SIGKILL is sent when its
+event is seen, and is lost in a crash. The ports of a removed `--link` are closed when its event is seen, or after a
+crash when the next engine takes over the container. The event of a rename updates the container's DNS names.
 """
 
 from __future__ import annotations

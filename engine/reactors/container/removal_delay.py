@@ -21,7 +21,7 @@ NAME_WAIT_S = 10.0
 
 
 class RemovalDelay:
-    """Delays the removal of an exited `--rm` container by a second, so that clients can still read its logs.
+    """Keeps a `--rm` container that has ended by itself for up to a second, so that clients can still read its logs.
 
     The container reactor calls `wait` before a removal and `forget` after it. The API calls the other methods.
     """
@@ -51,7 +51,7 @@ class RemovalDelay:
             self._event(container_id).set()
 
     async def release_name(self, name: str) -> None:
-        """Free a container name if an exited `--rm` container still has it, by removing that container without delay.
+        """Free a name that a `--rm` container still has after ending by itself, by removing that container at once.
 
         This waits for the removal, but at most `NAME_WAIT_S` seconds.
         """

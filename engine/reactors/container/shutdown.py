@@ -47,9 +47,9 @@ async def stop_containers(store: StateStore, streams: Streams, timeout_s: int, d
     Args:
         store: The log and its projections.
         streams: Tells when the output of a container has reached its log.
-        timeout_s: How long to wait for each container, counted from when its dependents have stopped. It is raised to
-            at least the longest stop timeout plus five seconds. If it is -1, or if any container has a stop timeout of
-            -1, there is no limit.
+        timeout_s: How long to wait for each container, after waiting at most `DEPENDENTS_S` for its dependents. It is
+            raised to at least the longest stop timeout plus five seconds. If it is -1, or if one of the containers has
+            a stop timeout of -1, there is no limit.
         default_s: The timeout for containers without a stop timeout.
         cause: Recorded with each request to stop.
     """
@@ -97,7 +97,7 @@ async def _retry_while_full(request: Callable[[], Awaitable[bool]]) -> bool:
 async def request_shutdown_stop(
     store: StateStore, state: ContainerState, default_s: int, cause: Cause, after: tuple[str, ...] = ()
 ) -> bool:
-    """Request a stop after which, unlike after `docker stop`, the container's restart policy still applies.
+    """Request a stop that does not count as a user's stop when restart policies are applied at the engine's start.
 
     The engine does this when it shuts down. If live-restore is off, it also does this at its start, for containers
     that outlived the previous engine. Return False if the request is refused, for example because the container is not

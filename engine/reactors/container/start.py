@@ -4,8 +4,8 @@ A start prepares storage and volumes, the network namespace, and the files in /e
 runtime may create the process while the networks are being connected, but runs its program only afterwards.
 
 If a step fails, the container is disconnected from its networks. Then the failure is recorded, which releases its
-addresses and ports. The root file system and volumes remain for the next start. Once the process runs, the cleanup is
-left to the handling of its exit.
+addresses and ports. The root file system and volumes remain for the next start, except that a `--rm` container is
+removed. Once the process runs, the cleanup is left to the handling of its exit.
 """
 
 from __future__ import annotations

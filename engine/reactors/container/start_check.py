@@ -28,9 +28,9 @@ async def check_start(
 ) -> tuple[Outcome, ...]:
     """Test whether this host can start containers, and return the failure, if any.
 
-    The test starts an empty container on the host's network, with the usual cgroup, namespaces, mounts and security
-    settings. Its command has an overlong argument on purpose, so no program ever runs. The test passes if only the last
-    step, execve(2), fails with E2BIG.
+    The test starts an empty container in the host's network and user namespaces, otherwise with the usual cgroup,
+    mounts and security settings. Its command has an overlong argument on purpose, so no program ever runs. The test
+    passes if only the last step, execve(2), fails with E2BIG.
     """
     container_id = ContainerID(store.entropy.hex_id())
     with trio.CancelScope(shield=True):

@@ -147,7 +147,9 @@ def stop_timeout_s(state: ContainerState, default_s: int, options: StopOptions =
 
 
 async def wait_until_settled(store: StateStore, container_id: ContainerID, *, pauses: bool = False) -> ContainerState:
-    """Wait until a container is not starting, and return its state. With `pauses`, also wait for pause and unpause.
+    """Wait until a container is not starting and its new volumes are filled from the image, and return its state.
+
+    With `pauses`, also wait for a pause or unpause in progress.
 
     This does what moby's container lock does. Otherwise a stop during a restart by the policy would be answered with
     "not running" although the container then runs, and a network that is disconnected during a start would keep the

@@ -51,8 +51,8 @@ class StopHandler:
         """Send the stop signal to a container, and wait for its exit until the stop timeout expires.
 
         On a timeout, this records that the stop is overdue. As in moby, SIGKILL then follows as a separate event and
-        action. A second `docker stop` runs concurrently, so the earlier deadline wins. If the container is already
-        being killed, nothing happens.
+        action. If several stops are requested, the earliest deadline wins. If the container is already being killed,
+        nothing happens.
         """
         state = self._store.container(effect.container_id)
         if state.kill_signal:

@@ -1,7 +1,7 @@
 """Restarts unhealthy containers that are configured for that. planning/container/unhealthy.py decides when.
 
-A container with `--network container:NAME` loses its network when that other container exits. This module records the
-loss, and the container then counts as unhealthy.
+A container with `--network container:NAME` loses its network when that other container exits, unless that one uses
+the host's network. This module records the loss, and then treats the container like an unhealthy one.
 
 The time of a restart is computed from recorded states alone, so a pending restart survives a crash of the engine.
 """

@@ -32,8 +32,8 @@ class UpdateHandler:
     async def update(self, effect: effects.Update, correlation: str) -> None:
         """Apply a `docker update` to a running container, and record the result.
 
-        All updatable resource limits are set, including unchanged ones, because the memory and swap limits depend on
-        each other. An update can instead replace the container's egress allow-list.
+        Unchanged limits are set again too, because the memory and swap limits depend on each other. Per-device limits
+        are set only if the update names them. An update can instead replace the container's egress allow-list.
         """
         state = self._store.container(effect.container_id)
         if state.updating is None or state.updates != effect.number:

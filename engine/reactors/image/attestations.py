@@ -58,7 +58,7 @@ class AttestationPuller:
         """Download the attestations that these entries of an image index refer to, and return their manifests.
 
         Their blobs are added to `hold`, which protects them from garbage collection. An attestation that cannot be
-        downloaded is left out, with a progress message.
+        downloaded is left out, with a progress message. So are those after the first `MANIFESTS_MAX`.
         """
         manifests = []
         digests = list(dict.fromkeys(entry.descriptor.digest for entry in entries))

@@ -2,8 +2,8 @@
 
 The commit is first recorded as begun, and the container is paused if requested. Then the layer and the image
 configuration are written. Finally, one transaction records the image, its names and the success. A failure is recorded
-too, and unpauses the container. After a crash, `recover` marks unfinished commits as failed, and their files are
-garbage-collected.
+too. A container that a commit has paused is unpaused when its last commit ends. After a crash, `recover` marks
+unfinished commits as failed, and their files are garbage-collected.
 
 Source: moby daemon/commit.go, image/image.go NewChildImage.
 """
@@ -62,7 +62,7 @@ class ImageCommitter:
         self._staging = staging
 
     async def recover(self) -> None:
-        """Mark each `docker commit` that the previous engine left unfinished as failed, and unpause its container."""
+        """Mark each `docker commit` that the previous engine left unfinished as failed, and end any pause it caused."""
         for state in list(self._store.views.containers):
             for commit_id in state.commits:
                 failed = self._failure_report(state, commit_id, "interrupted by a restart of the engine")
@@ -204,8 +204,8 @@ def child_config(
 ) -> dict[str, Any]:
     """Return the configuration JSON of the image that `docker commit` creates.
 
-    The platform comes from the parent image. The parent's history and layer list are extended by this commit. `config`
-    supplies the defaults for containers, such as the command and the environment.
+    The platform comes from the parent image. The commit adds a step to the parent's history, and a layer unless the
+    container has no changes. `config` supplies the defaults for containers, such as the command and the environment.
     """
     created = fixed_time_of(at)
     step: dict[str, Any] = {"created": created, "created_by": " ".join(state.config.cmd or ())}

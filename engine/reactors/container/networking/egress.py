@@ -1,6 +1,6 @@
 """Enforces egress allow-lists, which limit where containers and build steps may connect to.
 
-The connection attempts of containers are counted and recorded in the event log.
+Connection attempts that a container's list refuses or only observes are counted, and recorded in the event log.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ COUNT_INTERVAL_S = 5.0
 
 
 class Egress:
-    """Enforces egress allow-lists, which limit a container's outgoing connections. Other containers are ignored."""
+    """Enforces egress allow-lists, which limit a container's outgoing connections."""
 
     def __init__(self, store: StateStore, facts: RuleFacts, egress_filter: EgressFilter) -> None:
         self._store = store
@@ -38,6 +38,8 @@ class Egress:
 
     def check(self, host: HostConfig) -> None:
         """Raise Rejected if a container has an egress allow-list that this engine cannot enforce.
+
+        The check also covers a container that shares a namespace with one that has such a list.
 
         This is checked at each start, because the engine's options may have changed since the container was created.
         """
@@ -91,7 +93,10 @@ class Egress:
             await self._filter.release(state.container_id)
 
     async def record_periodically(self) -> None:
-        """Record the connection attempts of containers with an egress allow-list every few seconds, forever."""
+        """Read the egress counters of containers with an allow-list every few seconds, forever.
+
+        They are recorded in the event log when there is a new target, or when their total has doubled.
+        """
         bulkhead = Bulkhead("egress")
         while True:
             while not self._restricted:

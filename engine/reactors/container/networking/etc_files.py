@@ -76,8 +76,8 @@ class EtcFiles:
     async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
         """Update a running container's /etc/hosts and /etc/resolv.conf after a network connect or disconnect.
 
-        `state` has the old endpoints, and `endpoints` the new ones. Edits that the container made to these files are
-        preserved. Idempotent.
+        `state` has the old endpoints, and `endpoints` the new ones. Lines that the container added to /etc/hosts are
+        kept, and a resolv.conf that is recognized as edited is left alone. Idempotent.
 
         Raises:
             DriverError: A file cannot be edited.

@@ -60,7 +60,8 @@ class LegacyLinks:
     def variables(self, state: ContainerState) -> tuple[str, ...]:
         """Return the environment variables that a container gets from the running containers it links to (`--link`).
 
-        They may contain secrets, so they are computed for every new process and never stored.
+        They may contain secrets, so they are computed for every new process instead of being recorded. The result is
+        empty if the engine has these variables turned off.
         """
         env: list[str] = []
         for link in state.links if self._with_variables else ():

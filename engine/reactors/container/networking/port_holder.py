@@ -2,6 +2,9 @@
 
 During a hold, new connections wait for the next container instead of being refused. A hold expires by itself, so a
 crash leaves nothing to clean up. A failure to hold the ports never prevents a stop.
+
+Holds are off unless the option `hold-ports` or the container's label `ishmael.hold-ports` turns them on. They cover
+only TCP ports whose host numbers the user chose.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class PortHolder:
 
     @asynccontextmanager
     async def around_signal(self, state: ContainerState) -> AsyncIterator[None]:
-        """Hold a container's published ports, then run the block, in which the caller sends the stop or kill signal.
+        """Hold a container's published ports if that is turned on, then run the block, which signals the container.
 
         While ports are held, new connections wait for a replacement container instead of failing. The hold is written
         to the event log only after the block, so that a slow disk does not delay the signal.
@@ -47,9 +50,10 @@ class PortHolder:
             await log_failure(report, f"cannot record that the ports of {state.name} are held")
 
     async def at_exit(self, state: ContainerState, exited: Exit) -> tuple[ReportPortsHeld, ...]:
-        """Make new connections to an exited container's published ports wait for a replacement, if one is expected.
+        """Make new connections to an exited container's published ports wait for a replacement, if a hold applies.
 
-        Return the commands that record this. The caller commits them together with the exit.
+        `hold_at_exit` decides that. Return the commands that record the hold. The caller commits them together with the
+        exit.
         """
         now_ns = self._store.clock.now_ns()
         hold = hold_at_exit(

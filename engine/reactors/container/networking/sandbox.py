@@ -141,7 +141,7 @@ class ContainerNetwork:
     ) -> None:
         """Connect a starting container's network namespace to its networks, and set up DNS and load balancing in it.
 
-        Raises DriverError.
+        Raises DriverError or Rejected.
         """
         began = trio.current_time()
         if planned:

@@ -30,7 +30,7 @@ class AttachOptions(msgspec.Struct, frozen=True, kw_only=True):
 class Consoles:
     """Attaches clients to the stdio of containers and execs. Methods raise DriverError.
 
-    The client's socket is handed to the supervisor's output copier, so no output passes through the engine process.
+    The socket is handed to the supervisor's output copier, which writes the output to it directly.
     """
 
     def __init__(self, streams: Streams) -> None:
@@ -39,7 +39,7 @@ class Consoles:
     async def attach(
         self, container_id: ContainerID, run: int, options: AttachOptions, fd: int, early_input: bytes
     ) -> StreamEnd:
-        """Connect the client socket `fd` to a container's stdio, and return when the client or the container ends.
+        """Connect the client socket `fd` to a container's stdio, until the client leaves or the container ends.
 
         `run` says which start of the container is meant; 0 means the next one. `early_input` is input that has already
         been read from the socket.

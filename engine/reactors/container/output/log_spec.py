@@ -1,6 +1,6 @@
 """Builds the settings that a container's log driver needs, and locates the container's log file.
 
-The settings include the container's decrypted environment. It is passed to the driver in memory and never stored.
+The settings include the container's decrypted environment, so they may contain secrets.
 """
 
 from __future__ import annotations

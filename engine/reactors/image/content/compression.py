@@ -38,8 +38,7 @@ class Compression:
         """Return a layer in the compressed form in which it is pushed.
 
         A layer that is already compressed is returned unchanged. Otherwise a compressed blob is reused or created,
-        recorded with the image, and added to `hold`, which protects it from garbage collection. If the image is removed
-        meanwhile, the blob is deleted when `hold` ends.
+        recorded with the image, and added to `hold`, which protects it from garbage collection.
         """
         if layer.blob.media_type not in UNCOMPRESSED:
             return layer

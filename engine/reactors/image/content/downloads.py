@@ -126,7 +126,7 @@ class Downloads:
         self._nursery: trio.Nursery | None = None
 
     def configure(self, *, parallel: int, attempts: int) -> None:
-        """Set the number of concurrent downloads per registry (0: no limit), and the number of attempts per blob."""
+        """Set the number of concurrent layer downloads per registry (0: no limit), and of attempts per blob."""
         self._limiters.resize(parallel or UNLIMITED)
         self._attempts = max(attempts, 1)
 

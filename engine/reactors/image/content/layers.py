@@ -1,7 +1,7 @@
 """Downloads and unpacks the missing layers of a pull, and sends progress messages for each layer.
 
 The layers are downloaded concurrently, and unpacked while they arrive. Each layer is handed to the layer store after
-its parent, and the store completes them in that order.
+its parent, and the store completes them in that order. With `stays_packed`, they are stored without being unpacked.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def layer_specs(blobs: Sequence[Descriptor], diff_ids: Sequence[DiffID]) -> tupl
 
 
 class LayerFetch:
-    """Downloads and unpacks the layers of one image. Use a new instance for each call of `run`."""
+    """Downloads and stores the layers of one image. Use a new instance for each call of `run`."""
 
     def __init__(
         self,

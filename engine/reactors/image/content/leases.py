@@ -1,7 +1,8 @@
 """Manages leases, which keep the blobs and layers of a failed or interrupted pull for the next attempt.
 
-A lease is part of the transfer's state in the event log. It ends when a later transfer of the same image reference
-ends, when a prune runs, or when it expires. The end is recorded (`transfer.lease_released`) before any file is deleted.
+A lease is part of the transfer's state in the event log. It ends when a later transfer makes it unnecessary (see
+`superseded` and `needless`), when a prune runs, or when it expires. The end is recorded (`transfer.lease_released`)
+before any file is deleted.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ async def release(store: StateStore, reason: str, cause: Cause, *, until_ns: int
 def needed(store: StateStore, given_up: Collection[str] = ()) -> tuple[frozenset[Digest], frozenset[ChainID]]:
     """Return the blobs and layers that garbage collection must not delete.
 
-    They belong to images, containers or unfinished transfers, or to removed objects that `docker undo` can restore.
+    They belong to images, containers, running or failed transfers, or removed objects that `docker undo` can restore.
     `given_up` has the ids of undo records whose images no longer count.
     """
     kept = store.views.kept
