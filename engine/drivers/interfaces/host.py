@@ -179,6 +179,7 @@ class ProcessTable(Protocol):
     async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
         """Return whether a process has something mounted at a path that is not the host's present folder `source`.
 
+        It is also True if the host has a mount inside that folder that the process lacks.
         It is False if the process has ended, or its table of mounts does not show that path. Raises DriverError.
         """
         ...

@@ -50,6 +50,7 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """What `docker backup` is to save.
 
     Attributes:
+        folder: The absolute path of the project's folder.
         files: The absolute paths of the Compose files.
         excluded: Paths on the host or in containers. The client normally also copies the volumes and folders that a
             label leaves out of the snapshot. Those at one of these paths are not saved at all, and need not exist.
@@ -57,6 +58,7 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """
 
     services: dict[str, WantedService] = {}
+    folder: str = ""
     files: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
     every: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
@@ -249,7 +251,7 @@ class BackupRuns:
         inventory = await self.projects.inventory(project, request.services, request.files)
         _check_coverage(inventory)
         sources = await self._sources(inventory, request.excluded)
-        run.mount_points = await self._checked_mount_points(project, sources, request.excluded)
+        run.mount_points = await self._checked_mount_points(project, sources, request)
         await emit({"Sources": sources})
         if not sources.data:
             return ""
@@ -264,23 +266,24 @@ class BackupRuns:
         state = self._store.views.backups.get(project)
         return state.mount_points if state else {}
 
-    async def _checked_mount_points(self, project: str, sources: Sources, excluded: Sequence[str]) -> MountPoints:
-        """Return the mount points of the folders to save. Raises Rejected if one from the last backup is gone.
+    async def _checked_mount_points(self, project: str, sources: Sources, request: BackupRequest) -> MountPoints:
+        """Return the mount points to remember after this backup. Raises Rejected if a remembered one is gone.
 
         Containers start on the empty folder below a missing disk, so nothing else shows that their files are absent.
+        The mount points of what this run excludes stay remembered.
         """
-        present = {}
-        for folder in (name for name in (*sources.data, *sources.left_out) if name.startswith("/")):
-            present[folder] = tuple(await self._files.mount_points_of(folder))
-            for point in self._last_mount_points(project).get(folder, ()):
-                is_excluded = any(
-                    is_within(Folder(point), Folder(path)) for path in excluded if path.startswith(f"{folder}/")
-                )
-                if point not in present[folder] and not is_excluded:
+        remembered = dict(self._last_mount_points(project))
+        for folder in (name for name in (request.folder, *sources.data, *sources.left_out) if name.startswith("/")):
+            present = await self._files.mount_points_of(folder)
+            gone = [point for point in remembered.get(folder, ()) if point not in present]
+            excluded = [Folder(path) for path in request.excluded if path.startswith(f"{folder}/")]
+            for point in gone:
+                if not any(is_within(Folder(point), path) for path in excluded):
                     problem = f"the last backup had files of {folder} from a disk at {point}, which is not mounted now"
                     remedy = f"if the disk is gone for good, run `docker backup reset {project}`"
                     raise Rejected(Reason.CONFLICT, f"{problem}: mount it and restart the containers; {remedy}")
-        return present
+            remembered[folder] = (*present, *gone)
+        return remembered
 
     async def _sources(self, inventory: Inventory, excluded: Sequence[str]) -> Sources:
         mounts = inventory.mounts

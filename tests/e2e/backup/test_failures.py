@@ -116,7 +116,7 @@ def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
         assert server.conditions() == {} and server.engine.json("/snapshots") == []
 
 
-@pytest.mark.parametrize("disk", ["disk", "disk/media/films", "shop/data"])
+@pytest.mark.parametrize("disk", ["disk", "disk/media/films", "shop/data", "shop/manuals"])
 def test_a_backup_fails_if_a_disk_of_the_last_one_was_missing_at_the_start(tmp_path: Path, disk: str) -> None:
     with running_server(tmp_path) as server:
         server.run(f"restic init; mkdir -p disk/media {disk} contents; echo film > contents/film")
@@ -124,10 +124,14 @@ def test_a_backup_fails_if_a_disk_of_the_last_one_was_missing_at_the_start(tmp_p
         try:
             server.run(f"{mount}; mkdir -p disk/media")
             server.deploy("shop", MEDIA)
-            server.run(f"cd shop; docker backup; docker compose stop; umount ../{disk}; docker compose start")
+            server.run("cd shop; docker backup; docker backup --exclude /media")
+            server.run(f"cd shop; docker compose stop; umount ../{disk}; docker compose start")
             assert f"a disk at {tmp_path}/{disk}, which is not mounted" in server.run("cd shop; docker backup", 1)
-            assert "not mounted" in server.conditions()["shop"] and count_backups(server, "shop") == 1
-            server.run(f"{mount}; cd shop; docker compose restart; docker backup")
+            assert "not mounted" in server.conditions()["shop"] and count_backups(server, "shop") == 2
+            server.run(mount)
+            if disk != "shop/manuals":  # The container still writes below the disk.
+                assert "is not the one on which it has started" in server.run("cd shop; docker backup", 1)
+            server.run("cd shop; docker compose restart; docker backup")
             server.run(f"cd shop; docker compose stop; umount ../{disk}; docker backup reset shop; docker backup")
         finally:
             server.run(f"umount {disk} || true")

@@ -57,6 +57,7 @@ class Backup:
         )
         request = {
             "Services": self._services,
+            "Folder": self._files.folder,
             "Files": self._files.compose,
             "Excluded": list(map(os.path.abspath, self._arguments.exclude)),
             "Every": every_ns,

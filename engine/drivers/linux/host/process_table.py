@@ -109,15 +109,20 @@ class ProcessTable:
 def _has_other_mount(pid: int, destination: str, source: str) -> bool:
     """Compare tables of mounts. They follow a renamed or removed folder, and need no access to the container."""
     try:
-        present = [mount for mount in mountinfo.read(f"/proc/{pid}/mountinfo") if mount.mount_point == destination]
+        inside = list(mountinfo.read(f"/proc/{pid}/mountinfo"))
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ESRCH, errno.EINVAL):  # The process has ended.
             return False
         raise
     path = PurePath(source)
-    above = [mount for mount in mountinfo.read() if path.is_relative_to(mount.mount_point)]
+    on_host = list(mountinfo.read())
+    present = [mount for mount in inside if mount.mount_point == destination]
+    above = [mount for mount in on_host if path.is_relative_to(mount.mount_point)]
     if not present or not above:
         return False
+    below = (mount.mount_point.removeprefix(source) for mount in on_host if mount.mount_point.startswith(f"{source}/"))
+    if not {destination + relative for relative in below} <= {mount.mount_point for mount in inside}:
+        return True  # It writes to the folder that a newer mount hides.
     holder = max(reversed(above), key=lambda mount: len(mount.mount_point))
     expected = (holder.device, str(holder.root / path.relative_to(holder.mount_point)))
     return all((mount.device, mount.root) != expected for mount in present)
