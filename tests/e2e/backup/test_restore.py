@@ -76,22 +76,34 @@ def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     assert server.conditions() == {}
 
 
-@pytest.mark.parametrize("has_copy", [True, False], ids=["a copy of the image", "another image"])
-def test_the_data_comes_back_without_the_registry(tmp_path: Path, has_copy: bool) -> None:
+@pytest.mark.parametrize("remedy", ["registry", "copy", "another image"])
+def test_the_data_comes_back_without_the_registry(tmp_path: Path, remedy: str) -> None:
+    image = "127.0.0.1:5000/app"
     with running_server(tmp_path) as server, standing_in(server.engine.name):
-        with running_registry(tmp_path / "hub") as registry:
+        with running_registry(tmp_path / "hub", port=5000) as registry:
             registry.push("app", "latest", image_of(busybox_layer(), Cmd=["app"]))
-            image = f"{registry.address}/app"
-            server.deploy("shop", {"app": service(image=image, volumes=["./data:/data"])})
-        server.run(f"restic init; echo 1 > shop/data/rows; docker save -o copy {image}; cd shop; docker backup")
-        server.run("docker compose -p shop down --rmi all; docker undo --forget --all; mv shop lost")
-        assert "The files and the data are restored" in server.run(RESTORE, 1)
-        if has_copy:
-            server.run(f"docker load -i copy; {RESTORE} --backup latest")
-        else:
-            server.run(f"docker backup reset shop; docker tag busybox {image}")
-        server.run("cd shop; docker compose up -d --pull never")
-        assert server.run("docker exec shop-app-1 cat /data/rows") == "1\n"
+            server.deploy("shop", {"app": service(image=image, volumes=["./data:/data", "/anonymous"])})
+        server.run("restic init; docker exec shop-app-1 sh -c 'echo 1 > /data/rows; echo 2 > /anonymous/rows'")
+        server.run(f"docker save -o copy {image}; cd shop; docker backup")
+        server.run("docker compose -p shop down -v --rmi all; docker undo --forget --all; mv shop lost")
+        output = server.run(f"{RESTORE} --backup latest", 1)
+        assert "The files and data of shop are restored" in output
+        with running_registry(tmp_path / "hub", port=5000):
+            pull = output.partition("and then `")[2].partition("`")[0]
+            another = f"sed -i s,{image},busybox, shop/compose.yaml"
+            server.run({"registry": pull, "copy": "docker load -i copy", "another image": another}[remedy])
+        server.run(output.rpartition("Start it with: ")[2])
+        assert server.run("docker exec shop-app-1 cat /data/rows /anonymous/rows").split() == ["1", "2"]
+
+
+def test_empty_disks_may_be_mounted_inside_a_folder_of_media(server: Server, tmp_path: Path) -> None:
+    server.run("cd shop; mkdir media/films; echo 4 > media/films/one; docker backup; docker compose down -v")
+    server.run("mv shop lost; mkdir -p shop/media/films disk/lost+found; mount --bind disk shop/media/films")
+    try:
+        server.run(RESTORE)
+    finally:
+        server.run("umount shop/media/films")
+    assert (tmp_path / "disk/one").read_text() == "4\n"
 
 
 def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(server: Server, tmp_path: Path) -> None:

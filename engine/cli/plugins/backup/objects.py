@@ -16,6 +16,7 @@ from engine.cli.plugins.projects import COMPOSE
 RESTORE_HEADER = "Ishmael-Restore"
 _NETWORK_SETTINGS = "Driver IPAM EnableIPv4 EnableIPv6 Internal Attachable Options Labels".split()
 _VOLUME_ID_LENGTH = 64
+_EMPTY_ARCHIVE_BYTES = 1024
 
 
 def find(client: Client, kind: str, name: str) -> Any:
@@ -140,6 +141,15 @@ def name_image(client: Client, image: Image) -> None:
             client.json("POST", f"/images/{image.image_id}/tag", {"repo": name})
 
 
+def _empty_image(client: Client) -> str:
+    """Import an image without files or a name, and return its id."""
+    with client.request("POST", "/images/create", {"fromSrc": "-"}, [bytes(_EMPTY_ARCHIVE_BYTES)]) as response:
+        last = json.loads(response.read().splitlines()[-1])
+    if "error" in last:
+        raise CommandError(f"An empty image cannot be imported: {last['error']}")
+    return str(last["status"])
+
+
 def create_placeholder(
     client: Client, project: str, container: Container, volumes: Mapping[str, str], key: str
 ) -> None:
@@ -156,7 +166,7 @@ def create_placeholder(
         for path, name in volumes.items()
     ]
     body = {
-        "Image": container.image_id,
+        "Image": id_of_image(client, container.image_id) or _empty_image(client),
         "Entrypoint": ["/dev/null/restored: run `docker compose up`"],
         "Labels": {COMPOSE + label: value for label, value in labels.items()},
         "HostConfig": {"NetworkMode": "none", "Mounts": mounts},

@@ -16,8 +16,6 @@ from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.projects import COMPOSE, containers_with
 from engine.lib.files import has_entry, is_directory, is_file, is_link, names_in
 
-_OF_NEW_DISKS = "lost+found"
-
 
 def identity_of(folder: str) -> str:
     """Return what tells a folder from another one at the same path, also after a boot; "" if there is none."""
@@ -139,14 +137,16 @@ class RestorePlan:
         return self._claimed.get(place) == identity_of(place)
 
     def _is_free(self, folder: str) -> bool:
-        """Return whether this restore has taken a folder, or it has nothing but the places of other sources."""
+        """Return whether this restore has taken a folder, or it has no files except in the places of other sources.
+
+        Empty directories do not count, because a new disk has `lost+found`, and may be mounted inside the folder.
+        """
         if self._claimed.get(folder) == identity_of(folder):
             return True
-        for path in (f"{folder}/{name}" for name in names_in(folder)):
-            is_on_the_way = path.endswith(f"/{_OF_NEW_DISKS}") or any(is_within(other, path) for other in self.paths)
-            if path not in self.paths and not (is_on_the_way and not is_link(path) and self._is_free(path)):
-                return False
-        return True
+        paths = (f"{folder}/{name}" for name in names_in(folder))
+        return all(
+            path in self.paths or (not is_link(path) and is_directory(path) and self._is_free(path)) for path in paths
+        )
 
 
 def _parse_folder(option: str) -> tuple[str, str]:

@@ -40,6 +40,7 @@ class Restore:
         self._client = client
         self._project: str = arguments.project
         self._restic = Restic(self._project)
+        self._missing_images: list[Image] = []
         stored = self._restic.parts()
         listing = f"`restic snapshots --path {self._restic.index_path}` lists the backups"
         indexes = [part for part in stored if list(part.paths) == [self._restic.index_path]]
@@ -77,12 +78,16 @@ class Restore:
         except (tarfile.TarError, ValueError, OverflowError) as error:
             raise CommandError(f"A part of the backup is cut off or damaged: {error}") from error
         self._client.json("POST", f"/backups/{self._project}/finish", {"key": plan.key})
-        say(f"{self._project} is restored. Timers, and daemon.json with its webhooks, are not part of a backup.")
+        restored = f"The files and data of {self._project} are" if self._missing_images else f"{self._project} is"
+        say(f"{restored} restored. Timers, and daemon.json with its webhooks, are not part of a backup.")
         if self._index.unsaved:
             say(f"The backup does not have: {', '.join(self._index.unsaved)}.")
         if any(place not in ("", source) for source, place in plan.places.items()):
             say("Folders have moved. Check with `docker compose config` that the Compose file names their new places.")
-        say(f"Start it with: cd {shlex.quote(plan.target)} && {self._up_command()}")
+        start = f"Start it with: cd {shlex.quote(plan.target)} && {self._up_command()}"
+        if self._missing_images:
+            raise CommandError("\n".join([*map(_advice_for_missing, self._missing_images), start]))
+        say(start)
 
     def _whole_images(self) -> list[str]:
         return [image.image_id for image in self._index.images if not image.digest]
@@ -144,23 +149,9 @@ class Restore:
                         raise CommandError(f"The images cannot be loaded: {message['error']}")
         for image in self._index.images:
             if image.digest and not objects.pull(client, image):
-                raise CommandError(self._without_image(image))
-            objects.name_image(client, image)
-
-    def _without_image(self, image: Image) -> str:
-        lines = [
-            f"The files and the data are restored, but the image {image.digest} cannot be pulled.",
-            "Use `docker login` if its registry needs an account, or load a copy of it. Then repeat this command.",
-            f"To go on with another image instead, run `docker backup reset {self._project}`.",
-        ]
-        anonymous = [
-            f"{name} at {path} in {container.service}"
-            for container in self._index.containers
-            for path, name in container.anonymous.items()
-        ]
-        if anonymous:
-            lines.append(f"Compose then finds these volumes only if its file names them: {', '.join(anonymous)}.")
-        return "\n".join(lines)
+                self._missing_images.append(image)
+            else:
+                objects.name_image(client, image)
 
     def _import_data(self) -> None:
         plan = self._plan
@@ -224,6 +215,15 @@ def _find_parts(ids: Mapping[str, str], stored: Sequence[Part]) -> dict[str, Par
         for part in stored
         if prefix and any(part_id.startswith(prefix) for part_id in part.ids)
     }
+
+
+def _advice_for_missing(image: Image) -> str:
+    tags = (f"docker tag {image.digest} {name}" for name in image.names if "@" not in name)
+    return (
+        f"The image {', '.join(image.names) or image.digest} cannot be pulled. If its registry needs an account, use "
+        f"`docker login` and then `{' && '.join([f'docker pull {image.digest}', *tags])}`. Otherwise load a copy of "
+        "it, or pull another image and name that in the Compose file."
+    )
 
 
 def _chunks(archive: IO[bytes]) -> Iterator[bytes]:
