@@ -145,7 +145,9 @@ def test_a_prune_frees_layers_that_an_undo_can_pull(engine: Engine, tmp_path: Pa
         layers = set((engine.data_root / "layers").iterdir())
         engine.cli("pull", f"{registry.address}/app:1")
         foreseen = engine.out("image", "prune", "-af", "--filter", "dry-run=true").splitlines()[-1]
-        assert engine.out("image", "prune", "-af").splitlines()[-1] == foreseen == "Total reclaimed space: 1kB"
+        assert engine.out("image", "prune", "-af").splitlines()[-1] == foreseen
+        kilobytes = float(foreseen.removeprefix("Total reclaimed space: ").removesuffix("kB"))
+        assert 1 < kilobytes < 2, "the file of 1 kB, its compressed layer and the configuration"
         assert set((engine.data_root / "layers").iterdir()) <= layers
         assert "needs a pull" in engine.out("undo", "--list")
         engine.cli("undo")

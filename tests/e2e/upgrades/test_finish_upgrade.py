@@ -17,6 +17,7 @@ import pytest
 
 from tests.e2e.upgrades.releases import OLDER, other_build
 from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.clients.compose import install_plugin
 from tests.support.engine import COMMAND_S, ROOT, Engine, run_ishmaeld
 from tests.support.network.neighbour_host import standing_in
 from tests.support.plugins.servers import Stub, managed
@@ -239,13 +240,23 @@ def test_the_command_waits_for_jobs_and_updates_and_reports_a_failed_start(old: 
     assert (status, "the job migration" in output) == (1, True), output
 
     engine.cli("rm", "-f", "migration", "app")
-    run(engine, "web", *service("web"), *SLEEP)
-    engine.cli("rm", "-f", "web")
-    run(engine, "web", *service("web"), "-e", "VERSION=2", *SLEEP)
-    status, output = outcome(finish_upgrade(engine, "--force"))
-    assert (status, "the update of shop" in output) == (1, True), output
+    install_plugin(engine)
+    install_cli_plugins(engine)
+    web = {"image": "busybox", "command": ["sleep", "1000"], "pull_policy": "never", "stop_signal": "SIGKILL"}
+    file = tmp_path / "compose.yaml"
+    file.write_text(json.dumps({"name": "shop", "services": {"web": web}}))
+    engine.cli("compose", "-f", str(file), "up", "-d")
+    check = {"test": "test -e /ready", "interval": "200ms", "retries": 1000}
+    file.write_text(json.dumps({"name": "shop", "services": {"web": web | {"healthcheck": check}}}))
+    with ThreadPoolExecutor(1) as pool:
+        upgrading = pool.submit(engine.cli, "upgrade", "-f", str(file))
+        engine.wait_for(lambda: "health" in engine.out("ps"), COMMAND_S)
+        status, output = outcome(finish_upgrade(engine, "--force"))
+        engine.cli("exec", "shop-web-1", "touch", "/ready")
+        upgrading.result()
+    assert (status, "the upgrade of shop" in output) == (1, True), output
 
-    engine.cli("rm", "-f", "web")
+    engine.cli("compose", "-f", str(file), "down")
     engine.forget()
     (tmp_path / "source").mkdir()
     run(engine, "fragile", "--mount", f"type=bind,src={tmp_path}/source,dst=/data", *SLEEP)
