@@ -76,7 +76,9 @@ class ProjectSnapshots:
         mounts = ProjectMounts(containers, services, self._store.views)
         non_data = await self._survey.non_data(mounts)
         await self.check_folders(containers, mounts.writable.difference(non_data))
-        coverage = await self._survey.coverage(mounts, mounts.covered(non_data), containers, compose_files)
+        coverage = await self._survey.coverage(
+            mounts, mounts.covered(non_data), containers, compose_files, is_for_export=True
+        )
         return Inventory(project, containers, mounts, non_data, coverage)
 
     async def check_folders(self, containers: Sequence[ContainerState], data: Collection[Data]) -> None:

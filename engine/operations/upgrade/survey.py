@@ -62,7 +62,13 @@ class DataSurvey:
         return sorted(found, key=lambda data: data.name)
 
     async def coverage(
-        self, mounts: ProjectMounts, covered: Sequence[Data], containers: Sequence[ContainerState], files: Sequence[str]
+        self,
+        mounts: ProjectMounts,
+        covered: Sequence[Data],
+        containers: Sequence[ContainerState],
+        files: Sequence[str],
+        *,
+        is_for_export: bool = False,
     ) -> Coverage:
         """Find out which of a project's volumes and folders can have a snapshot, and what prevents it for the others.
 
@@ -71,6 +77,7 @@ class DataSurvey:
             covered: The volumes and folders that should get a snapshot.
             containers: The project's containers.
             files: The paths of Compose files, in addition to those in the labels of the containers.
+            is_for_export: The snapshot is not restored in place, so a folder that a label names may be on a share.
         """
         labelled = ((state.config.labels or {}).get(CONFIG_FILES_LABEL, "").split(",") for state in containers)
         compose_files = {normalized(path) for paths in (files, *labelled) for path in paths if path.startswith("/")}
@@ -80,7 +87,9 @@ class DataSurvey:
         for data in covered:
             try:
                 found = await (
-                    self._find_folder(data, mounts, own_ids, compose_files)
+                    self._find_folder(
+                        data, mounts, own_ids, compose_files, may_be_share=is_for_export and data in mounts.included
+                    )
                     if isinstance(data, Folder)
                     else self._find_volume(data, mounts, own_ids)
                 )
@@ -127,7 +136,13 @@ class DataSurvey:
         return volume
 
     async def _find_folder(
-        self, data: Folder, mounts: ProjectMounts, own_ids: Collection[str], compose_files: Collection[str]
+        self,
+        data: Folder,
+        mounts: ProjectMounts,
+        own_ids: Collection[str],
+        compose_files: Collection[str],
+        *,
+        may_be_share: bool,
     ) -> Folder | Obstacle | None:
         if await self._files.kind_of(data.name) is PathKind.MISSING:
             for mount in mounts.of(data):
@@ -136,7 +151,7 @@ class DataSurvey:
                     return Obstacle(data, problem, remedy="mount its disk, or create it again")
             return None
         folder = await self._files.find_folder(data.name)
-        if problems := await self._snapshots.shares_among([folder]):
+        if not may_be_share and (problems := await self._snapshots.shares_among([folder])):
             return Obstacle(data, problems[0])
         if data not in mounts.included and any(is_within(Folder(path), data) for path in compose_files):
             problem = f"the folder {data.name} has the Compose file, which a rollback would restore too"
