@@ -262,8 +262,7 @@ class SnapshotOperations:
             cause: The cause to record with the events.
             keep_as: The name of the new snapshots that save the replaced data; by default `before-restore-TIME`.
             may_pause: Pause the containers that only mount a folder above a restored one, instead of refusing.
-            stop_users: Stops the volumes' containers after the copy. Without it, a running one prevents the restore,
-                unless `may_pause` applies to it.
+            stop_users: Stops the volumes' containers after the copy. Without it, a running one is an error or paused.
             terms: The options for those new snapshots.
 
         Returns:
