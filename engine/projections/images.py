@@ -279,20 +279,13 @@ class Images(_Part[ImageState]):
         choices = []
         for entry in index.entries if index else (Entry(digest=target.digest, platform=target.platform),):
             image = self._image_of(entry)
-            if image is not None and image.image_id not in target.without:
-                manifest = self._manifests.get(entry.digest)
-                assert image.platform is not None, "an image that is there has a platform"
-                platform = with_stated_variant(image.platform, entry.platform)
-                choices.append(
-                    Resolved(
-                        target=target,
-                        index=index,
-                        manifest=manifest,
-                        image=image,
-                        platform=platform,
-                        stated=entry.platform,
-                    )
-                )
+            if image is None or image.image_id in target.without:
+                continue
+            assert image.platform is not None, "an image that is there has a platform"
+            manifest, stated = self._manifests.get(entry.digest), entry.platform
+            platform = with_stated_variant(image.platform, stated)
+            way = Resolved(target=target, index=index, manifest=manifest, image=image, platform=platform, stated=stated)
+            choices.append(way)
         return choices
 
     def default_of(self, target: Target) -> Resolved | None:

@@ -5,7 +5,7 @@ The images reactor discards the content. Source: moby daemon/images/image_delete
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, cast
@@ -29,7 +29,7 @@ from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.planning.claims import Claim, Deleter
 from engine.planning.image.removal import Removal, RemovalPlans
-from engine.planning.image.sizes import freed_sizes
+from engine.planning.image.sizes import own_sizes, staying_parts
 from engine.planning.prune import ImagePrune, children_first, is_prunable_image
 from engine.planning.undo import keeping
 from engine.reactors.image.reactor import ImageReactor
@@ -123,11 +123,17 @@ class ImageRemovals:
                     continue  # another request removed or used it meanwhile
                 all_records += records
             deleted = list(filter(None, (before.get(record.get("Deleted", "")) for record in all_records)))
-            reclaimed_bytes = sum(freed_sizes(self._store.views, deleted, borrowed_layers))
+            reclaimed_bytes = await self._freed_bytes(deleted, borrowed_layers)
             await self._forget_unreachable_documents(cause)
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._store, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
+
+    async def _freed_bytes(self, deleted: Sequence[ImageState], borrowed_layers: Iterable[str]) -> int:
+        await trio.lowlevel.checkpoint()  # Each of the two steps looks at every layer of every image.
+        staying = staying_parts(self._store.views, deleted, borrowed_layers)
+        await trio.lowlevel.checkpoint()
+        return sum(own_sizes(deleted, staying))
 
     async def remove_superseded(self, image_id: str, cause: Cause) -> bool:
         """Remove an image that `docker upgrade` has pulled or replaced, unless it has a tag or is still needed.
@@ -182,7 +188,7 @@ class ImageRemovals:
                 if not keeping.keeps_files(self._keep(terms, removal, needs_space=True)):
                     deleted.append(state)
             await trio.lowlevel.checkpoint()
-        return records, sum(freed_sizes(self._store.views, deleted, await self._images.borrowed_layers()))
+        return records, await self._freed_bytes(deleted, await self._images.borrowed_layers())
 
     async def _remove_unused(self, state: ImageState, cause: Cause) -> list[Record]:
         """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""

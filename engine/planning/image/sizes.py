@@ -31,9 +31,12 @@ def stored_sizes(*images: StoredImage) -> dict[Part, int]:
     sizes = {}
     for image in images:
         content = image.added if isinstance(image, RemovedImage) else image
-        blobs = (content.config, *image.compressed.values(), *(layer.blob for layer in content.layers))
-        sizes.update({Part(layer.chain_id, is_layer=True): layer.size for layer in content.layers})
-        sizes.update({Part(blob.digest, is_layer=False): blob.size for blob in blobs if blob is not None})
+        for layer in content.layers:
+            sizes[Part(layer.chain_id, is_layer=True)] = layer.size
+            if layer.blob is not None:
+                sizes[Part(layer.blob.digest, is_layer=False)] = layer.blob.size
+        for blob in filter(None, (content.config, *image.compressed.values())):
+            sizes[Part(blob.digest, is_layer=False)] = blob.size
     return sizes
 
 
@@ -54,7 +57,7 @@ def own_sizes(images: Sequence[StoredImage], staying: Iterable[Part]) -> list[in
     own = []
     for image in reversed(images):
         sizes = stored_sizes(image)
-        own.append(sum(size for part, size in sizes.items() if part not in counted))
+        own.append(sum(map(sizes.__getitem__, set(sizes) - counted)))
         counted.update(sizes)
     return own[::-1]
 
@@ -69,8 +72,12 @@ def freed_sizes(views: Views, deleted: Sequence[ImageState], borrowed_layers: It
         deleted: The images, in the order of their deletion.
         borrowed_layers: The chain ids of the layers whose files stay in the build cache.
     """
+    return own_sizes(deleted, staying_parts(views, deleted, borrowed_layers)) if deleted else []
+
+
+def staying_parts(views: Views, deleted: Sequence[ImageState], borrowed_layers: Iterable[str]) -> set[Part]:
+    """Return the layers and blobs that stay on the disk after a deletion. The arguments are those of `freed_sizes`."""
     deleted_ids = {state.image_id for state in deleted}
     others = (state for state in views.images if state.image_id not in deleted_ids)
     kept = filter(None, (record.held_image for record in views.kept))
-    layers = layer_parts((*views.containers.layers, *borrowed_layers))
-    return own_sizes(deleted, stored_sizes(*others, *kept).keys() | layers)
+    return stored_sizes(*others, *kept).keys() | layer_parts((*views.containers.layers, *borrowed_layers))

@@ -70,9 +70,11 @@ def sizes_of(records: Sequence[KeptState], images: Images) -> Sizes:
     held = {str(record.kept_id): image for record in records if (image := record.held_image) is not None}
     sizes = dict(zip(held, own_sizes(list(held.values()), _parts_of(images) if held else ()), strict=True))
     for record in records:
+        if record.kept_id in held:
+            continue
         if not has_files(record):
             sizes[record.kept_id] = 0
-        elif record.held_image is None and record.size is not None:
+        elif record.size is not None:
             sizes[record.kept_id] = record.size
     return sizes
 
@@ -92,7 +94,7 @@ def _parts_of(images: Images) -> set[Part]:
 
 def has_files(record: KeptState) -> bool:
     removed = record.removed
-    return record.is_intact and any(part is not None for part in (removed.container, removed.volume, record.held_image))
+    return record.is_intact and (removed.container or removed.volume or record.held_image) is not None
 
 
 def is_unmeasured(record: KeptState) -> bool:

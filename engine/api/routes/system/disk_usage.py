@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import trio
 from quart import Blueprint, Response
 
 from engine.aggregates.image.image import ImageStatus
@@ -93,6 +94,7 @@ class DiskUsage:
         users = {state.image_id: len(views.containers.using_image(state.image_id)) for state in states}
         cached = {state.image_id for state in counted_as_build_cache(views)}
         sizes = stored_sizes(*(state for state in states if state.image_id not in cached))
+        await trio.lowlevel.checkpoint()
         layers_in_use = layer_parts(views.containers.layers)
         in_use = layers_in_use | stored_sizes(*(state for state in states if users[state.image_id])).keys()
         without_image = await self._sizes.layers(sorted(ChainID(part.digest) for part in layers_in_use - sizes.keys()))
