@@ -43,11 +43,12 @@ name: shop
 services:
   app:
     image: busybox
+    pull_policy: never
     init: true
     command: sh -c 'echo VERSION | tee -a /data/versions >> /config/versions; exec sleep 10000'
     volumes: [data:/data, ./config:/config]
     labels: {ishmael.snapshot: "/data,/config", ishmael.on-failed-update: rollback-with-data}
-  sidecar: {image: busybox, init: true, command: sleep 10000}
+  sidecar: {image: busybox, pull_policy: never, init: true, command: sleep 10000}
 volumes:
   data:
 """
