@@ -35,7 +35,7 @@ from tests.support.network.neighbour_host import standing_in
 
 PORT = 8080
 COMPOSE = """
-x-common: &common {{image: shop, user: nobody, restart: unless-stopped}}
+x-common: &common {{image: shop, pull_policy: never, user: nobody, restart: unless-stopped}}
 services:
   db:
     <<: *common
