@@ -17,7 +17,11 @@ from tests.support.rootless import USER, RootlessEngine
 
 POSTGRES = "[ -d /tmp/db ] || { initdb --no-sync -A trust; echo 'host all all all trust' >> /tmp/db/pg_hba.conf; }; exec postgres -h '*' -k /tmp -c jit=off"  # noqa: E501
 COMPOSE = """
-x-common: &common {{image: shop, user: nobody, environment: {{PGDATA: /tmp/db, PGHOST: db, PGDATABASE: postgres}}}}
+x-common: &common
+  image: shop
+  pull_policy: never
+  user: nobody
+  environment: {{PGDATA: /tmp/db, PGHOST: db, PGDATABASE: postgres}}
 services:
   db:
     <<: *common
