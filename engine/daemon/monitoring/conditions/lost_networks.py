@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
@@ -76,4 +77,12 @@ def _published_addresses(state: ContainerState) -> Collection[str]:
 
 def _warning(state: ContainerState, loss: str, remedy: str) -> Condition:
     cause = f"container {state.name} {loss}"
-    return Condition(kind="shared_network", subject=state.name, severity=Severity.WARNING, cause=cause, remedy=remedy)
+    revision = zlib.crc32(loss.encode())  # Another loss of the same container is news.
+    return Condition(
+        kind="shared_network",
+        subject=state.name,
+        severity=Severity.WARNING,
+        cause=cause,
+        remedy=remedy,
+        revision=revision,
+    )
