@@ -136,6 +136,7 @@ nav:
       - reference/older-versions.md
       - reference/stability.md
       - reference/events.md
+      - reference/event-values.md
       - reference/actions.md
       - reference/lifecycles.md
       - reference/glossary.md

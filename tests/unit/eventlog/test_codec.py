@@ -126,5 +126,5 @@ def test_undecodable_bytes_raise_a_log_error(state: bytes) -> None:
 
 
 def test_the_reference_of_events_is_current() -> None:
-    page = Path(__file__).parents[3] / events.PAGE
-    assert page.read_text() == events.events_page(), "run `python -m scripts.reference.events`"
+    for page, text in ((events.PAGE, events.events_page()), (events.VALUES_PAGE, events.values_page())):
+        assert (Path(__file__).parents[3] / page).read_text() == text, "run `python -m scripts.reference.events`"
