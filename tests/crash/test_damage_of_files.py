@@ -33,6 +33,7 @@ KINDS = {
     "note of a layer": "layers/*/meta.json",
     "read-write layer": "rootfs/*/lowers",
     "container": "containers/*/*",
+    "generated file": "docker/containers/*/*",
     "journal": "supervisor/exits/*",
     "storage driver": "storage-driver",
     "engine id": "engine-id",
@@ -83,7 +84,7 @@ def restore(engine: Engine) -> None:
 def test_an_engine_starts_whatever_file_is_damaged(engine: Engine, kind: str, seed: int) -> None:
     chance = random.Random(f"{kind}/{seed}")
     restore(engine)
-    path = chance.choice(sorted(engine.data_root.glob(KINDS[kind])))
+    path = chance.choice(sorted(path for path in engine.data_root.glob(KINDS[kind]) if path.stat().st_size))
     done = damage(path, chance)
     begun = len(engine.log.read_text())
     try:

@@ -212,7 +212,7 @@ def test_an_export_fails_if_a_folder_is_gone_or_exchanged(engine: Engine, tmp_pa
     engine.cli("run", "-d", "--name", "db", *OF_SHOP, "-v", f"{folder}:/data", "busybox", "sleep", "1000")
     assert engine.out("snapshot", "create", "--project", "shop", "--name", "one") == f"{folder}@one"
     folder.rename(tmp_path / "away")
-    assert f"the folder {folder} of db is gone" in refusal(engine, "POST", route)
+    assert f"the path {folder} of db is gone" in refusal(engine, "POST", route)
     folder.mkdir()
     assert "is not the one on which it has started" in refusal(engine, "POST", route)
     (tmp_path / "away").rename(folder)
