@@ -59,7 +59,7 @@ test-all: setup ## Run the checks and all tests (root, 30 to 50 minutes)
 trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=crash MINUTES=30
 	@$(PYTHON) -m scripts.trial $(NAME)
 
-bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 15 minutes)
+bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 25 minutes)
 	$(BIN)/python -m benchmarks.comparison $(BENCH)
 
 docs: setup ## Generate the reference, and build the site in build/site

@@ -24,8 +24,9 @@ from pathlib import Path
 from benchmarks.comparison import pages
 from benchmarks.comparison.engines import ROOT, Contestant, Engine, find_cli, find_peers, ishmael, running_engine
 from benchmarks.comparison.host import STOP_SIGNALS, BenchmarkError, cgroup_hierarchies
-from benchmarks.comparison.measures import MEASURES, growth, wait_until_idle
+from benchmarks.comparison.measures import MEASURES, growth
 from benchmarks.comparison.results import GROWTH, ISHMAEL, EngineResults, Machine, Results
+from benchmarks.comparison.timing import wait_until_idle
 
 LAST_RUN = ROOT / "build/bench.json"
 ALL_MEASURES = [*MEASURES, GROWTH]

@@ -92,11 +92,13 @@ def podman(program: str) -> Contestant:
 
 
 def find_peers() -> list[Contestant]:
-    """Return the distribution's dockerd, a dockerd on PATH if its version differs, and a podman on PATH."""
-    peers = [dockerd(program) for program in (shutil.which("dockerd", path=TOOLS), shutil.which("dockerd")) if program]
+    """Return the dockerd on PATH, or else the distribution's, and the podman on PATH."""
+    peers = []
+    if program := shutil.which("dockerd") or shutil.which("dockerd", path=TOOLS):
+        peers.append(dockerd(program))
     if program := shutil.which("podman"):
         peers.append(podman(program))
-    return list({peer.name: peer for peer in peers}.values())
+    return peers
 
 
 class Cli(NamedTuple):
@@ -131,6 +133,7 @@ class Engine:
 
     def __init__(self, contestant: Contestant, host: Host) -> None:
         self.name = contestant.name
+        self.has_buildkit = not self.name.startswith("podman")
         self.host = host
         self.api = Client(host.folder / SOCKET)
         self.versions: dict[str, str] = {}
@@ -178,12 +181,13 @@ class Engine:
         os.kill(self.api.server_pid(), signal.SIGKILL)
         self._process.wait(TIMEOUT_S)
 
-    def docker(self, *arguments: str) -> str:
+    def docker(self, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
         """Run the docker CLI, and return its output."""
         command = [find_cli().program, f"--config={self._cli_config}", f"--host=unix://{self.api.socket_path}"]
+        environment = {"PATH": os.environ["PATH"], "DOCKER_BUILDKIT": str(int(self.has_buildkit))}
         done = subprocess.run(
-            [*command, *arguments], env={"PATH": os.environ["PATH"]}, stdin=subprocess.DEVNULL, capture_output=True,
-            text=True, timeout=TIMEOUT_S, check=False,
+            [*command, *arguments], env=environment, stdin=subprocess.DEVNULL, capture_output=True,
+            text=True, timeout=timeout_s, check=False,
         )  # fmt: skip
         if done.returncode:
             raise BenchmarkError(f"docker {arguments[0]}: {done.stderr[-500:]}")

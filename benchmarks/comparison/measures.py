@@ -14,21 +14,18 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from benchmarks.comparison.client import IMAGE, TIMEOUT_S
+from benchmarks.comparison.client import IMAGE
 from benchmarks.comparison.engines import Engine
 from benchmarks.comparison.host import IDLE_PROGRAM, BenchmarkError
+from benchmarks.comparison.real_size import real_size
+from benchmarks.comparison.timing import REGISTRY, Samples, start_registry, time_ms, wait_until_idle
 from tests.support.images import TestImage, image_of, layer_of
-from tests.support.servers.registry import find_tool, running_registry
 
 T = TypeVar("T")
-Samples = dict[str, float]
-"""Values by the name of their metric, which ends with the unit."""
 
 CLIENTS = 8
-REGISTRY_PORT = 5000
 DOCKERFILE = f"""FROM {IMAGE}
 ENV GREETING=hello
 RUN echo $GREETING >/greeting
@@ -38,31 +35,10 @@ CMD ["cat", "/all"]
 """
 
 
-def time_ms(action: Callable[..., object], *arguments: object, **keywords: object) -> float:
-    began = time.perf_counter()
-    action(*arguments, **keywords)
-    return (time.perf_counter() - began) * 1000
-
-
 def concurrently(action: Callable[[], T], count: int) -> list[T]:
     """Do something `count` times, from eight threads."""
     with ThreadPoolExecutor(CLIENTS) as pool:
         return list(pool.map(lambda _: action(), range(count)))
-
-
-def wait_until_idle(timeout_s: float) -> None:
-    """Wait until the machine uses less than a fifth of a processor, but no longer than the timeout."""
-
-    def busy_ticks() -> int:
-        user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
-        return user + nice + system + irq + softirq
-
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        before = busy_ticks()
-        time.sleep(0.25)
-        if busy_ticks() - before < 5:  # A tick is 10 ms.
-            return
 
 
 def list_ms(engine: Engine, expected: int, **query: str) -> float:
@@ -155,25 +131,10 @@ def large_image() -> TestImage:
     return image_of(*layers)
 
 
-def serve_large_image(engine: Engine) -> None:
-    """Start a registry on the loopback interface of the engine's host."""
-    folder = engine.host.folder / "registry"
-    with running_registry(folder) as registry:
-        registry.push("large", "1", large_image())
-    config = json.loads((folder / "config.json").read_text()) | {"http": {"addr": f"127.0.0.1:{REGISTRY_PORT}"}}
-    (folder / "config.json").write_text(json.dumps(config))
-    process = engine.host.spawn([find_tool("docker-registry"), "serve", str(folder / "config.json")])
-    deadline = time.monotonic() + TIMEOUT_S
-    while not engine.host.is_listening(REGISTRY_PORT):
-        if process.poll() is not None or time.monotonic() > deadline:
-            raise BenchmarkError(f"the registry did not start: {engine.host.log_tail()}")
-        time.sleep(0.02)
-
-
 def images(engine: Engine) -> Iterator[Samples]:
-    repository = f"127.0.0.1:{REGISTRY_PORT}/large"
+    repository = f"{REGISTRY}/large"
     archive = large_image().docker_archive(f"{repository}:1")
-    serve_large_image(engine)
+    start_registry(engine, large=large_image())
 
     def remove() -> None:
         engine.api.request("DELETE", f"/images/{repository}:1")
@@ -199,17 +160,16 @@ def build(engine: Engine) -> Iterator[Samples]:
 
 def cached_build(engine: Engine) -> Iterator[Samples]:
     """Build and push on an empty engine, with every step in the cache. The CPU time includes the registry's."""
-    if engine.name.startswith("podman"):  # It has no BuildKit.
+    if not engine.has_buildkit:
         yield from itertools.repeat({})
-    serve_large_image(engine)
-    registry = f"127.0.0.1:{REGISTRY_PORT}"
-    engine.docker("tag", IMAGE, f"{registry}/tools")
-    engine.docker("push", f"{registry}/tools")
+    start_registry(engine, large=large_image())
+    engine.docker("tag", IMAGE, f"{REGISTRY}/tools")
+    engine.docker("push", f"{REGISTRY}/tools")
     context = engine.host.folder / "context"
     context.mkdir()
     steps = "".join(f"RUN mkdir /copy{number} && cp -r /layer* /copy{number}\n" for number in range(3))
-    (context / "Dockerfile").write_text(f"FROM {registry}/large:1\nCOPY --from={registry}/tools /bin /bin\n{steps}")
-    engine.docker("build", "--push", "--cache-to=type=inline", "-t", f"{registry}/app:cache", str(context))
+    (context / "Dockerfile").write_text(f"FROM {REGISTRY}/large:1\nCOPY --from={REGISTRY}/tools /bin /bin\n{steps}")
+    engine.docker("build", "--push", "--cache-to=type=inline", "-t", f"{REGISTRY}/app:cache", str(context))
     while True:
         engine.start_empty()
         wait_until_idle(2)
@@ -217,7 +177,7 @@ def cached_build(engine: Engine) -> Iterator[Samples]:
         disk_mib = engine.disk_mib()
         # With the plain `--push` of the tests' buildx, dockerd would also unpack the image.
         output = "--output=type=image,push=true,unpack=false"
-        engine.docker("build", output, f"--cache-from={registry}/app:cache", "-t", f"{registry}/app", str(context))
+        engine.docker("build", output, f"--cache-from={REGISTRY}/app:cache", "-t", f"{REGISTRY}/app", str(context))
         yield {"cached_build_cpu_ms": engine.host.cpu_ms() - cpu_ms, "cached_build_mib": engine.disk_mib() - disk_mib}
 
 
@@ -243,7 +203,7 @@ def writes(engine: Engine, metric: str, checked_containers: int) -> Iterator[Sam
     containers = [engine.api.start_checked() for _ in range(checked_containers)]
 
     def count() -> float:
-        # The starts have late effects: the first check changes the status, and Ishmael records that a version is good.
+        # The starts have late effects, such as the first check, which changes the status.
         time.sleep(120 if containers else 30)
         before = disk.written_bytes()
         time.sleep(60)
@@ -282,6 +242,7 @@ MEASURES = {
     "images": Measure(images, 3, 25, warms_up=False),
     "build": Measure(build, 5, 12),
     "cached-build": Measure(cached_build, 3, 90, warms_up=False),
+    "real-size": Measure(real_size, 3, 420, warms_up=False),
     "restart": Measure(restart, 3, 12, warms_up=False),
     "idle-writes": Measure(functools.partial(writes, metric="idle_mb_a_day", checked_containers=0), 1, 0),
     "health-writes": Measure(functools.partial(writes, metric="health_mb_a_day", checked_containers=30), 1, 0),

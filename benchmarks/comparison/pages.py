@@ -7,8 +7,6 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from benchmarks.comparison.chart import growth_chart
 from benchmarks.comparison.results import GROWTH, ISHMAEL, EngineResults, Results
 
@@ -31,7 +29,7 @@ ROWS = [
     Row("compose", "compose_up_ms", "`docker compose up`, 20 services", is_in_readme=True),
     Row("run", "run_ms", "Create, start, wait and remove"),
     Row("run", "remove_ms", "Remove alone"),
-    Row("parallel", "parallel_per_s", "Containers run by eight clients at once", is_in_readme=True),
+    Row("parallel", "parallel_per_s", "Containers run by eight clients at once"),
     Row("exec", "exec_ms", "Exec"),
     Row("binary-output", "binary_output_cpu_ms", "Log 50 MB of binary output: CPU time"),
     Row("reads", "list_ms", "List 100 containers"),
@@ -42,11 +40,16 @@ ROWS = [
     Row("build", "build_ms", "Build six steps, without cache or BuildKit"),
     Row("cached-build", "cached_build_cpu_ms", "Build and push 200 MB from a cache, on an empty engine: CPU time"),
     Row("cached-build", "cached_build_mib", "The same: disk space"),
+    Row("real-size", "real_pull_ms", "Pull an image of 1 GB", is_in_readme=True),
+    Row("real-size", "real_build_ms", "Build that image"),
+    Row("real-size", "real_push_ms", "Push it"),
+    Row("real-size", "real_build_and_push_ms", "Build and push together"),
+    Row("real-size", "real_rebuild_ms", "Rebuild with one of 13,000 files changed", is_in_readme=True),
     Row("restart", "engine_start_ms", "Start the engine with 100 containers"),
     Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle"),
     Row("health-writes", "health_mb_a_day", "Written to disk in a day with 30 health checks", is_in_readme=True),
     Row("memory", "idle_mib", "Memory when idle", is_in_readme=True),
-    Row("memory", "running_mib", "Memory with 20 running containers", is_in_readme=True),
+    Row("memory", "running_mib", "Memory with 20 running containers"),
 ]
 GROWTH_TITLES = {"start_ms": "Start one more", "list_ms": "List", "memory_mib": "Memory"}
 
@@ -128,12 +131,22 @@ def clients_note(results: Results) -> str:
     )
 
 
+def floor_note(results: Results) -> str:
+    """Return a sentence about the work that no pull can avoid, with a space after it; "" if it was not measured."""
+    texts = []
+    for metric in ("floor_sha256_ms", "floor_tar_ms"):
+        if samples := [value for engine in results.engines.values() for value in engine.samples.get(metric, ())]:
+            texts.append(quantity(median(samples), metric))
+    return "One SHA-256 of the 1 GB took {}, and one `tar -x` {}. ".format(*texts) if texts else ""
+
+
 def full_table(results: Results) -> str:
     body = table(results, measured_lines(results, ROWS) + growth_lines(results))
     machine = results.machine
     note = f"{caveat(results)}Medians; the best of each line is bold. "
     if "†" in body:
         note += f"† Did not reach {results.containers:,} containers in {results.growth_seconds:g} s. "
+    note += floor_note(results)
     note += (
         f"Measured on {results.date} with {ISHMAEL} {results.engines[ISHMAEL].versions.get(ISHMAEL, '')} on "
         f"{machine.cores} cores ({machine.processor}), {machine.memory_gib} GiB, {machine.system}, Linux "
@@ -144,12 +157,7 @@ def full_table(results: Results) -> str:
 
 
 def small_table(results: Results) -> str:
-    """Return the README's table. It leaves out the distribution's old dockerd if moby was measured too."""
-    has_moby = any(name.startswith("moby") for name in results.engines)
-    engines = {
-        name: engine for name, engine in results.engines.items() if not (has_moby and name.startswith("dockerd"))
-    }
-    results = replace(results, engines=engines)
+    """Return the README's table."""
     body = table(results, measured_lines(results, [row for row in ROWS if row.is_in_readme]))
     note = f"{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."
     return f"{body}\n\n{textwrap.fill(note + clients_note(results), 120)}"
