@@ -47,16 +47,27 @@ def settle() -> None:
 
 
 async def tidy() -> None:
-    """Run until cancelled. Return free memory to the kernel whenever the engine becomes idle."""
+    """Run until cancelled. Return free memory to the kernel whenever the engine becomes idle.
+
+    After a lot of work, the oldest generation is collected too. Garbage can have reached it, such as the messages of
+    pyroute2, which refer to themselves, and Python would hardly ever collect it with the thresholds of `settle`.
+    """
     libc = ctypes.CDLL(None)
     used_s = time.process_time()
     was_busy = True
+    promotions = _promotions()
     while True:
         await trio.sleep(POLL_S)
         is_busy = time.process_time() - used_s > BUSY_S
         if was_busy and not is_busy:
-            gc.collect(1)
+            gc.collect(1 if _promotions() == promotions else 2)
+            promotions = _promotions()
             with suppress(AttributeError):  # musl returns memory by itself
                 libc.malloc_trim(0)
         used_s = time.process_time()
         was_busy = is_busy
+
+
+def _promotions() -> int:
+    """Return how many collections have moved their survivors to the oldest generation."""
+    return int(gc.get_stats()[1]["collections"])
