@@ -266,10 +266,10 @@ class Check:
 
     def _problem_of(self, observation: Observation, member: Member | None, *, is_job: bool) -> tuple[Kind, str] | None:
         state = observation.state
-        ports = _ports_that_count(observation, member)
         is_endless = state.host.restart_policy.name in _ENDLESS_POLICIES
         if has_completed(state):
-            return (Kind.DOWN, "has exited with code 0") if is_endless or ports else None
+            has_ports = bool(_ports_that_count(observation, member))
+            return (Kind.DOWN, "has exited with code 0") if is_endless or has_ports else None
         if is_stopped(state):
             if state.run and (state.failed_run == state.run or not state.manually_stopped):
                 return Kind.DOWN, _last_trouble(state)
@@ -280,15 +280,14 @@ class Check:
             return Kind.TROUBLE, _last_trouble(state)
         if is_job and not is_endless:
             return Kind.JOB, "is still running"
+        silence = _silence_of(observation, member)
+        if silence and member and member.baseline is Baseline.UNHEALTHY:  # Its health says nothing new.
+            return Kind.STARTING, silence
         if ailment := ailment_of(state):
             return Kind.TROUBLE, ailment
         if state.health.status is HealthStatus.STARTING:
             return Kind.STARTING, _NOT_HEALTHY
-        if silent := ports - observation.listening:
-            return Kind.STARTING, f"runs, but does not listen on port {min(silent)}"
-        if member and member.ports and not observation.listening:
-            return Kind.STARTING, "runs, but does not listen on any port"
-        return None
+        return (Kind.STARTING, silence) if silence else None
 
 
 _NOT_HEALTHY = "runs, but is not healthy"
@@ -301,6 +300,13 @@ def _ports_that_count(observation: Observation, member: Member | None) -> frozen
     if member.config_hash == (observation.state.config.labels or {}).get(CONFIG_HASH_LABEL):
         return observation.declared.intersection(member.ports)
     return observation.published.intersection(member.published_ports)
+
+
+def _silence_of(observation: Observation, member: Member | None) -> str:
+    """Return which port a running container no longer listens on, as the end of a sentence; "" if there is none."""
+    if silent := _ports_that_count(observation, member) - observation.listening:
+        return f"runs, but does not listen on port {min(silent)}"
+    return "runs, but does not listen on any port" if member and member.ports and not observation.listening else ""
 
 
 def _last_trouble(state: ContainerState) -> str:

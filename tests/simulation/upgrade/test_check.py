@@ -25,6 +25,7 @@ CASES = {
     "its new health check fails": (PLAIN, {"is_healthy": False}, "app is unhealthy"),
     "it becomes healthy": (Service(is_healthy=False), {"is_healthy": True}, ""),
     "it was unhealthy, and crashes": (Service(is_healthy=False), {"behaviour": CRASH}, "has exited with code 1"),
+    "it was unhealthy, and is silent": (replace(WEB, is_healthy=False), {"listens": {}}, "does not listen on port 80"),
     "it is silent on its port": (WEB, {"listens": {}}, "does not listen on port 80"),
     "it listens on another port": (WEB, {"listens": {81: 0}}, "does not listen on port 80"),
     "it listens late": (WEB, {"listens": {80: TIMEOUT_S - 3}}, ""),
