@@ -115,8 +115,8 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         cause: A sentence without its full stop, such as "web has exited with code 1".
-        services: The services that have failed, beginning with the first one.
-        container_ids: The containers that have failed, in the same order. A failed service may have none.
+        services: The services that have failed although their dependencies work, beginning with the first one.
+        container_ids: All containers that have failed, beginning with that service's, if it has one.
         is_interruption: The upgrade was cut short by a client, the engine or the host, so the new version may be fine.
             An abort with `docker rollback` does not count.
         is_timeout: The first service was still starting when its time was up.

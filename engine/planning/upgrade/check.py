@@ -213,7 +213,7 @@ class Check:
         ]
 
     def _failure(self, problems: Sequence[Problem]) -> Failure:
-        """Put first the service whose dependencies work, and among several the one that has failed first."""
+        """Blame the services whose dependencies work, and put first the one that has failed first."""
         affected = {
             dependent
             for problem in problems
@@ -231,7 +231,9 @@ class Check:
         waited = f" after {_duration(self._observed_s - self._began_s)}" if is_timeout else ""
         return Failure(
             cause=first.text + waited,
-            services=tuple(problem.service for problem in ranked),
+            services=tuple(
+                problem.service for problem in ranked if problem is first or problem.service not in affected
+            ),
             container_ids=tuple(problem.state.container_id for problem in ranked if problem.state),
             is_interruption=_is_stopped_by_client(first),
             is_timeout=is_timeout,

@@ -10,7 +10,7 @@ import trio
 
 from engine.config.undo import UndoConfig
 from tests.simulation.machine import Behaviour
-from tests.simulation.upgrade.compose import HEALTHY, Service, changed
+from tests.simulation.upgrade.compose import HEALTHY, STARTED, Service, changed
 from tests.simulation.upgrade.shop import (
     BAD,
     CRASH,
@@ -129,6 +129,19 @@ def test_only_the_version_that_has_failed_is_held_back(tell: Any) -> None:
         assert result.exit_code == 0 and "was updated: wiki" in result.message and SKIPPED in result.message
 
     tell(story)
+
+
+def test_a_version_that_has_failed_only_with_its_dependency_is_not_held_back(tell: Any) -> None:
+    file = {"db": Service(), "app": Service(depends_on={"db": STARTED})}
+    new_app = changed(file, "app")
+
+    async def story(shop: Shop) -> None:
+        async with shop.upgrading(changed(new_app, "db", behaviour=CRASH), "checking") as result:
+            shop.crash("app", for_good=True)
+        assert result.exit_code == 3 and "db has exited with code 1" in result.message
+        assert "was updated: app" in (await shop.upgrade(new_app)).message
+
+    tell(story, file)
 
 
 def test_a_failure_outside_the_changed_parts_holds_back_only_the_second_time(tell: Any) -> None:
