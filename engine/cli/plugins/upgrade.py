@@ -251,7 +251,7 @@ PLUGIN = Command(
         Argument("--build", "build all images that the Compose file builds"),
         Argument("--timeout", "how long the new version may take to work, such as 1h", "DURATION"),
         Argument("--no-rollback", "leave a failed upgrade in place"),
-        Argument("--retry", "deploy a version that was rolled back, or another volume for a path that has data"),
+        Argument("--retry", "deploy a version that was rolled back, or give SERVICE another volume for its data"),
         Argument("--remove-orphans", "remove the containers of services that are no longer in the Compose file"),
         Argument("--dry-run", "only ask the registries, make the checks, and say what would change"),
         Argument("--min-age", "deploy an image only if its tag has had it for this long, such as 3d", "DURATION"),

@@ -217,7 +217,11 @@ class UpgradePlan:
         subject = f"Not updated: {listed(part)}, because"
         for name in part:
             yield from self._about_images(name, subject)
-        if self._request.retry or self._own_changes.keys().isdisjoint(part):
+        if self._own_changes.keys().isdisjoint(part):
+            return
+        for name in filter(self._own_changes.__contains__, part):
+            yield from self._about_switches(name, subject)
+        if self._request.retry:
             return
         if held := self._held(part):
             containers = ((name, container) for name in part for container in self._deployed.get(name, ()))
@@ -228,14 +232,6 @@ class UpgradePlan:
             text = f"{subject} the new version of {listed(held)} was rolled back before"
             yield Omission(key=HELD, text=text, advice=advice)
         for name in part:
-            retry = f"If you mean that, run `docker upgrade --retry {name}`."
-            for path, old, new in self._switches(name) if name in self._own_changes else ():
-                if self._wanted[name].replicas and self._is_covered(old):
-                    old_name = self._facts.mounts.describe(old)
-                    text = (
-                        f"{subject} {path} of {name} would get {new.name if new else 'nothing'} instead of {old_name}"
-                    )
-                    yield _error(f"switch {name} {path}", text, retry)
             for other, condition in self._wanted[name].depends_on.items():
                 is_awaited = condition == "service_healthy" and other not in self._own_changes
                 if is_awaited and any(
@@ -243,6 +239,16 @@ class UpgradePlan:
                 ):
                     text = f"{subject} {name} waits for {other}, which is unhealthy and has no update"
                     yield _error(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
+
+    def _about_switches(self, name: str, subject: str) -> Iterator[Omission]:
+        """Yield each path with data that would get another volume or folder, unless `--retry` names the service."""
+        if self._request.retry and name in self._request.only:
+            return
+        for path, old, new in self._switches(name):
+            if self._wanted[name].replicas and self._is_covered(old):
+                old_name = self._facts.mounts.describe(old)
+                text = f"{subject} {path} of {name} would get {new.name if new else 'nothing'} instead of {old_name}"
+                yield _error(f"switch {name} {path}", text, f"If you mean that, run `docker upgrade --retry {name}`.")
 
     def _about_images(self, name: str, subject: str) -> Iterator[Omission]:
         request = self._request

@@ -182,12 +182,12 @@ def test_an_upgrade_does_what_compose_up_does_and_its_rollback_restores_the_prev
     project.write(compose=rendered(old))("up", "-d")
     write_data(engine, "old")
     before = observed(engine)
-    report = project.write(compose=rendered(new)).upgrade("--remove-orphans", "--retry")
+    report = project.write(compose=rendered(new)).upgrade("--remove-orphans", "--retry", *new["services"])
     assert "is up to date" in project.upgrade()
     engine.cli("rollback", *(["--with-data"] if "The snapshot covers" in report else []), "shop")
     assert observed(engine) == before
 
-    project.upgrade("--remove-orphans", "--retry")
+    project.upgrade("--remove-orphans", "--retry", *new["services"])
     after = observed(engine)
     project("up", "-d", "--remove-orphans")
     assert observed(engine) == after

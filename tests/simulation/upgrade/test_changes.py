@@ -83,7 +83,15 @@ def test_a_part_with_an_error_is_left_out_and_the_others_are_updated(
     async def story(shop: Shop) -> None:
         names, output = await started_by(shop, file, 1, **options)
         assert (names, await shop.conditions()) == ("wiki", ["upgrade warning"]) and said in output
-        assert (await started_by(shop, file, Retry=True))[0] == "app db migrate"
+        assert (await started_by(shop, file, Retry=True, Only=["db"]))[0] == "app db migrate"
+
+    tell(story)
+
+
+def test_a_retry_gives_a_service_another_volume_only_if_it_names_that_service(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        names, output = await started_by(shop, changed(SHOP, "db", mounts=("other:/data",)), 1, Retry=True)
+        assert names == "" and "run `docker upgrade --retry db`" in output
 
     tell(story)
 
