@@ -221,6 +221,7 @@ class UpgradePlan:
             return
         for name in filter(self._own_changes.__contains__, part):
             yield from self._about_switches(name, subject)
+            yield from self._about_shared_network(name, subject)
         if self._request.retry:
             return
         if held := self._held(part):
@@ -249,6 +250,16 @@ class UpgradePlan:
                 old_name = self._facts.mounts.describe(old)
                 text = f"{subject} {path} of {name} would get {new.name if new else 'nothing'} instead of {old_name}"
                 yield _error(f"switch {name} {path}", text, f"If you mean that, run `docker upgrade --retry {name}`.")
+
+    def _about_shared_network(self, name: str, subject: str) -> Iterator[Omission]:
+        """Yield each service of an inactive profile that would lose its network, because Compose ignores it."""
+        owner_ids = {container.container_id for container in self._deployed.get(name, ())}
+        for other in self._request.inactive:
+            running = (container for container in self._deployed.get(other, ()) if container.alive)
+            if not owner_ids.isdisjoint(map(self._views.containers.network_owner, running)):
+                text = f"{subject} {other} uses the network of {name}, and its profile is not active"
+                advice = f"Add the profile of {other} to `COMPOSE_PROFILES` in the project's `.env`."
+                yield _error(f"profile {other}", text, advice)
 
     def _about_images(self, name: str, subject: str) -> Iterator[Omission]:
         request = self._request

@@ -154,6 +154,16 @@ def test_a_service_that_is_not_in_the_file_is_neither_changed_nor_judged(tell: A
     tell(story)
 
 
+def test_a_service_is_left_out_if_one_of_an_inactive_profile_uses_its_network(tell: Any) -> None:
+    active = {"vpn": Service(), "wiki": Service()}
+
+    async def story(shop: Shop) -> None:
+        names, output = await started_by(shop, changed(changed(active, "vpn"), "wiki"), 1, Inactive=["torrent"])
+        assert names == "wiki" and "torrent uses the network of vpn" in output
+
+    tell(story, active | {"torrent": Service(network_of="vpn", depends_on={"vpn": STARTED})})
+
+
 def test_a_renamed_service_needs_remove_orphans_and_comes_back_after_a_failure(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         before = await shop.ps()
