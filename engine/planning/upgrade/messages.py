@@ -191,8 +191,6 @@ def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[
         advice.append("That was the second time in a row. Run `docker upgrade --retry`.")
     elif not rollback.held_versions:
         advice.append("Run `docker upgrade` again, unless a timer does.")
-    if state.data_restored_at and upgrade.paused_services:
-        details.append(f"The data of these unchanged services went back too: {', '.join(upgrade.paused_services)}.")
     details.insert(0, f"The upgrade was: {described(upgrade.changes)}.")
     outcome = _outcome(
         project,
@@ -222,6 +220,8 @@ def about_data(state: UpgradeState, upgrade: Upgrade | None) -> Iterator[str]:
         since = _utc_second(upgrade.snapshot_at) if upgrade else "the update"
         writes = f"What was written between {since} and {_utc_second(state.data_restored_at)} UTC"
         yield f"The data went back. {writes} is in the snapshot @{state.rollback.keep_as} for seven days."
+        if upgrade and upgrade.paused_services:
+            yield f"The data of these unchanged services went back too: {listed(upgrade.paused_services)}."
     else:
         yield "No data went back."
     if upgrade and upgrade.unsaved_data and (state.data_restored_at or state.rollback.may_have_written):

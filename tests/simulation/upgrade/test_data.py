@@ -50,7 +50,7 @@ def test_the_data_of_a_service_that_was_only_paused_goes_back_too(tell: Any) -> 
             assert shop.state("wiki").run == 1
             shop.data["pages"] = DAMAGED
         assert (result.exit_code, shop.data["pages"], shop.state("wiki").alive) == (3, ORDERS, True)
-        assert "went back too: wiki" in result.output
+        assert "went back too: wiki" in result.message
 
     tell(story)
 
