@@ -119,7 +119,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         container_ids: All containers that have failed, beginning with that service's, if it has one.
         is_interruption: The upgrade was cut short by a client, the engine or the host, so the new version may be fine.
             An abort with `docker rollback` does not count.
-        is_timeout: The first service was still starting when its time was up.
+        is_timeout: The first service was still starting, or unhealthy, when its time was up.
     """
 
     cause: str

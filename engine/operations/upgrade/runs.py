@@ -198,12 +198,11 @@ class UpgradeRuns:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
         services = sorted(run.plan.services)
         pins = {tag: image for name in services for tag, image in run.plan.images.pins(name).items()}
-        last_step, last_status, heartbeat_at = None, "", 0.0
+        sent_steps, last_status, heartbeat_at = 0, "", 0.0
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
-            if session.step not in (None, last_step):
-                last_step = session.step
-                assert last_step is not None
-                await send(Instruction(last_step, session.token, services, pins if last_step is Step.UP else {}))
+            if (step := session.step) is not None and session.step_count > sent_steps:
+                sent_steps = session.step_count
+                await send(Instruction(step, session.token, services, pins if step is Step.UP else {}))
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status
                 await send(status)

@@ -59,9 +59,10 @@ class Session:
 
     Attributes:
         step: The command that the client has to run, or None.
+        step_count: How many commands it has been given.
         check: The check of the new version; None before `compose up`.
         verdict: The result of `check`, or None while there is none.
-        needs_client: True until the client has reported the end of `compose up`, or that command turns out to be
+        needs_client: True until the client has reported the success of `compose up`, or that command turns out to be
             unnecessary.
         failure: Why the upgrade ends early, or None.
         is_aborted: A user has asked for its rollback.
@@ -73,6 +74,7 @@ class Session:
         self.token = token
         self.assignment = assignment
         self.step: Step | None = None
+        self.step_count = 0
         self.check: Check | None = None
         self.verdict: Verdict | None = None
         self.needs_client = True
@@ -87,13 +89,14 @@ class Session:
         """Have the client run a command, and return its exit code."""
         self._step_ended = trio.Event()
         self.step = step
+        self.step_count += 1
         await self._step_ended.wait()
         return self._exit_code
 
     def end_step(self, exit_code: int) -> None:
         if self.step is None:
             raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} does not wait for a command")
-        self.needs_client = self.step is not Step.UP
+        self.needs_client = self.step is not Step.UP or exit_code != 0
         self.step = None
         self._exit_code = exit_code
         self._step_ended.set()

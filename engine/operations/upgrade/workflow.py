@@ -197,11 +197,18 @@ class UpgradeWorkflow:
             session.fail(session.verdict.failure)
 
     async def _run_up(self, session: Session, check: Check) -> None:
-        if code := await session.run_step(Step.UP):
-            check.while_starting(await self._observer.observe(session.project), trio.current_time())
-            failure = check.failure_of_up(f"has failed with exit code {code}")
-            is_killed = not 0 < code <= _SIGNALLED and not failure.services
-            session.fail(replace(failure, is_interruption=failure.is_interruption or is_killed))
+        while code := await session.run_step(Step.UP):
+            if not await self._may_repeat_up(session.project, check):
+                failure = check.failure_of_up(f"has failed with exit code {code}")
+                is_killed = not 0 < code <= _SIGNALLED and not failure.services
+                session.fail(replace(failure, is_interruption=failure.is_interruption or is_killed))
+                return
+
+    async def _may_repeat_up(self, project: str, check: Check) -> bool:
+        while True:
+            if (answer := check.may_repeat_up(await self._observer.observe(project), trio.current_time())) is not None:
+                return answer
+            await trio.sleep(INTERVAL_S)
 
     async def _watch_up(self, session: Session, check: Check) -> None:
         while True:

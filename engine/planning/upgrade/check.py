@@ -128,6 +128,7 @@ class Check:
         self._recent: dict[str, tuple[Problem, float]] = {}
         """The last problem of each service, and when it was seen."""
         self._failed_hooks: list[Problem] = []
+        self._has_seen_unhealthy_dependency = False
         self._worse_s: float | None = None
         self._unrepaired_s: float | None = None
         """When something was last worse than before, and when a changed service last had an old problem."""
@@ -136,8 +137,27 @@ class Check:
     def while_starting(self, observations: Sequence[Observation], now_s: float) -> Failure | None:
         """Observe the project while `compose up` is still running. Return a failure once the timeout has passed."""
         problems = [problem for problem in self._observe(observations, now_s) if problem.kind is not Kind.STOPPED]
-        self.waiting_for = next((f"Waiting: {problem.text}." for problem in problems if problem.kind is Kind.JOB), "")
+        slow = (problem for problem in problems if problem.kind is Kind.JOB or _is_unhealthy(problem))
+        self.waiting_for = next((f"Waiting: {problem.text}." for problem in slow if not problem.is_old), "")
         return self.failure_of_up("has not ended in time") if self._is_late(now_s) else None
+
+    def may_repeat_up(self, observations: Sequence[Observation], now_s: float) -> bool | None:
+        """Decide after a failed `compose up` whether to run it again. Return None if it is too early to tell.
+
+        Compose gives up on a dependency as soon as that is unhealthy, which a database may be while it migrates its
+        data. The command is repeated when no such service is unhealthy any more, unless another has failed for good.
+        """
+        problems = [problem for problem in self._observe(observations, now_s) if not problem.is_old]
+        if self._failed_hooks or any(problem.kind is Kind.DOWN for problem in problems):
+            return False
+        if self._has_unhealthy_dependency(observations, problems):
+            return None
+        may_repeat, self._has_seen_unhealthy_dependency = self._has_seen_unhealthy_dependency, False
+        return may_repeat
+
+    def _has_unhealthy_dependency(self, observations: Sequence[Observation], problems: Sequence[Problem]) -> bool:
+        awaited = _awaited(observations, Need.HEALTHY).intersection(self._expected.started)
+        return any(problem.service in awaited and _is_unhealthy(problem) and not problem.is_old for problem in problems)
 
     def note_failed_hook(self, service: str, exit_code: int) -> None:
         """Remember the failure of a hook, whose container Compose removes before an observation could see it."""
@@ -189,6 +209,7 @@ class Check:
         if any(problem.kind is Kind.JOB for problem in problems):
             self._job_s += now_s - self._observed_s
         self._observed_s = now_s
+        self._has_seen_unhealthy_dependency |= self._has_unhealthy_dependency(observations, problems)
         self._recent |= {problem.service: (problem, now_s) for problem in reversed(problems)}
         for state in (observation.state for observation in observations):
             service = service_name(state.config.labels)
@@ -227,7 +248,9 @@ class Check:
 
         ranked = sorted(problems, key=rank)
         first = ranked[0]
-        is_timeout = first.kind in (Kind.JOB, Kind.STARTING)
+        is_timeout = first.kind in (Kind.JOB, Kind.STARTING) or (
+            _is_unhealthy(first) and self._is_late(self._observed_s)
+        )
         waited = f" after {_duration(self._observed_s - self._began_s)}" if is_timeout else ""
         return Failure(
             cause=first.text + waited,
@@ -241,8 +264,7 @@ class Check:
 
     def _problems(self, observations: Sequence[Observation]) -> Iterator[Problem]:
         expected = self._expected
-        conditions = (pair for observed in observations for pair in depends_on(observed.state.config.labels).items())
-        awaited = {service for service, need in conditions if need is Need.COMPLETED}
+        awaited = _awaited(observations, Need.COMPLETED)
         present: Counter[str] = Counter()
         for observation in observations:
             state = observation.state
@@ -293,6 +315,17 @@ class Check:
 
 
 _NOT_HEALTHY = "runs, but is not healthy"
+
+
+def _awaited(observations: Sequence[Observation], need: Need) -> set[str]:
+    """Return the services on which another one depends with this condition."""
+    conditions = (pair for observed in observations for pair in depends_on(observed.state.config.labels).items())
+    return {service for service, condition in conditions if condition is need}
+
+
+def _is_unhealthy(problem: Problem) -> bool:
+    state = problem.state
+    return state is not None and state.alive and state.health.status is HealthStatus.UNHEALTHY
 
 
 def _ports_that_count(observation: Observation, member: Member | None) -> frozenset[int]:

@@ -71,6 +71,16 @@ def test_a_service_that_stays_up_without_its_port_is_rolled_back(deploy: Deploy)
     site.check_first_version()
 
 
+def test_an_upgrade_goes_on_when_a_database_on_which_compose_gave_up_becomes_healthy(deploy: Deploy) -> None:
+    site = deploy(shop())
+    site.services["db"]["command"] = shell(f"{GATE}; {DATABASE}")
+    site.services["db"]["healthcheck"]["retries"] = 1
+    with site.upgrading(0):
+        site.engine.wait_for(lambda: "dependency failed" in site.output and "Waiting: db is unhealthy" in site.output)
+        site.open_gate()
+    assert "shop was updated: db" in site.output and site.inspect()["State"]["Running"]
+
+
 def test_a_migration_in_a_hook_is_rolled_back_whether_it_succeeds_or_fails(deploy: Deploy) -> None:
     site = deploy(shop())
     site.app["pre_start"] = [{"command": shell(MIGRATE)}]

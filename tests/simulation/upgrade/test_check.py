@@ -10,7 +10,7 @@ import trio
 
 from engine.lib.clock import SECOND_NS
 from tests.simulation.machine import Behaviour
-from tests.simulation.upgrade.compose import STARTED, Service, changed
+from tests.simulation.upgrade.compose import HEALTHY, STARTED, Service, changed
 from tests.simulation.upgrade.shop import CRASH, GOOD, JOB, OBSERVATION_S, SHOP, TIMEOUT_S, Shop
 
 PLAIN = Service()
@@ -106,6 +106,17 @@ def test_a_crash_starts_the_observation_again_and_is_in_the_message(tell: Any) -
         assert result.exit_code == 0 and "app crashed on the way" in result.message
 
     tell(story)
+
+
+def test_a_dependency_that_stays_unhealthy_fails_at_the_deadline(tell: Any) -> None:
+    file = {"db": Service(is_healthy=True), "app": Service(depends_on={"db": HEALTHY})}
+
+    async def story(shop: Shop) -> None:
+        result = await shop.upgrade(changed(file, "db", is_healthy=False))
+        assert result.exit_code == 3 and f"db is unhealthy after {TIMEOUT_S} seconds" in result.message
+        assert "--retry --timeout" in result.message
+
+    tell(story, file)
 
 
 def test_a_failure_that_nothing_will_repair_is_not_waited_for(tell: Any) -> None:
