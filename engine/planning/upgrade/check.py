@@ -26,7 +26,7 @@ from engine.planning.upgrade.members import Observation, ailment_of
 from engine.planning.upgrade.parts import with_dependents
 
 EXTENSION_S_MAX = 90 * 60
-"""The most that jobs and hooks add to the deadline. It is also the most that a `start_period` adds."""
+"""The most that jobs and hooks add to the deadline. It is also the most that a health check adds."""
 _ENDLESS_POLICIES = ("always", "unless-stopped")
 
 
@@ -58,7 +58,7 @@ class Limits(NamedTuple):
         observation_s: For how long the project must work without a break.
         timeout_s: How long after the start of the check a remaining problem makes it fail, unless the service had that
             problem before the upgrade too.
-        is_fixed: Do not extend the timeout for running jobs, or for the `start_period` of a health check.
+        is_fixed: Do not extend the timeout for running jobs, or for the times of a health check.
     """
 
     observation_s: float
@@ -122,7 +122,7 @@ class Check:
         self._limits = limits
         self._members = {member.role: member for member in expected.members}
         self._began_s = self._observed_s = now_s
-        self._job_s = self._start_period_s = 0.0
+        self._job_s = self._health_s = 0.0
         self._exits: dict[ContainerID, int] = {}
         self._needs: dict[str, Collection[str]] = {}
         self._recent: dict[str, tuple[Problem, float]] = {}
@@ -201,7 +201,7 @@ class Check:
         return Verdict() if now_s - self._unrepaired_s >= observation_s else None
 
     def _is_late(self, now_s: float) -> bool:
-        extensions = () if self._limits.is_fixed else (self._job_s, self._start_period_s)
+        extensions = () if self._limits.is_fixed else (self._job_s, self._health_s)
         return now_s - self._began_s >= self._limits.timeout_s + sum(min(s, EXTENSION_S_MAX) for s in extensions)
 
     def _observe(self, observations: Sequence[Observation], now_s: float) -> list[Problem]:
@@ -215,8 +215,8 @@ class Check:
             service = service_name(state.config.labels)
             self._exits[state.container_id] = state.exits
             self._needs[service] = {*self._needs.get(service, ()), *depends_on(state.config.labels)}
-            if service in self._expected.replicas and state.config.healthcheck is not None:
-                self._start_period_s = max(self._start_period_s, state.config.healthcheck.start_period / SECOND_NS)
+            if service in self._expected.replicas and (probe := state.config.healthcheck) is not None:
+                self._health_s = max(self._health_s, (probe.start_period + probe.interval) / SECOND_NS)
         return problems
 
     def _recent_problems(self) -> list[Problem]:

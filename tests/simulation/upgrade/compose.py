@@ -48,6 +48,7 @@ class Service:
     published: tuple[int, ...] = ()
     is_healthy: bool | None = None
     start_period_s: int = 0
+    interval_s: int = 4
     network_of: str = ""
     hook: Service | None = None
     host: Mapping[str, Any] = field(default_factory=dict)
@@ -286,7 +287,7 @@ def _labels(labels: Mapping[str, str]) -> dict[str, str]:
 def _body(name: str, service: Service, labels: Mapping[str, str]) -> dict[str, Any]:
     depends_on = ",".join(f"{other}:{condition}:false" for other, condition in service.depends_on.items())
     probe = Behaviour(after_s=0.01, code=int(not service.is_healthy))
-    check = {"Test": ["CMD", *probe.words], "Interval": 4 * SECOND_NS, "Retries": 1}
+    check = {"Test": ["CMD", *probe.words], "Interval": service.interval_s * SECOND_NS, "Retries": 1}
     return {
         "Image": service.image,
         "Cmd": service.behaviour.words,

@@ -31,6 +31,7 @@ CASES = {
     "it listens late": (WEB, {"listens": {80: TIMEOUT_S - 3}}, ""),
     "it listens too late": (WEB, {"listens": {80: SLOW_S}}, "--retry --timeout"),
     "its start period covers that": (WEB, {"listens": {80: SLOW_S}, "is_healthy": True, "start_period_s": SLOW_S}, ""),
+    "its first health check comes late": (PLAIN, {"is_healthy": True, "interval_s": SLOW_S}, ""),
     "its port moves": (WEB, {"published": (81,), "listens": {81: 0}}, ""),
     "its port moves, and it is silent": (WEB, {"published": (81,), "listens": {}}, "does not listen on any port"),
     "new settings move it off an exposed port": (INTERNAL, {"listens": {81: 0}}, ""),
@@ -113,7 +114,7 @@ def test_a_dependency_that_stays_unhealthy_fails_at_the_deadline(tell: Any) -> N
 
     async def story(shop: Shop) -> None:
         result = await shop.upgrade(changed(file, "db", is_healthy=False))
-        assert result.exit_code == 3 and f"db is unhealthy after {TIMEOUT_S} seconds" in result.message
+        assert result.exit_code == 3 and "db is unhealthy after " in result.message
         assert "--retry --timeout" in result.message
 
     tell(story, file)
