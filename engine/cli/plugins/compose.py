@@ -43,7 +43,11 @@ class Compose:
 
     def run(self, *words: str) -> int:
         """Run a command with the user's terminal, and return its exit code."""
-        return subprocess.run([*self._client.docker, "compose", *self._options, *words], check=False).returncode
+        return subprocess.run(self.command(*words), check=False).returncode
+
+    def command(self, *words: str) -> list[str]:
+        """Return the whole command line for these arguments of Compose."""
+        return [*self._client.docker, "compose", *self._options, *words]
 
     def run_detached(self, words: Sequence[str], headers: Mapping[str, str]) -> int:
         """Like `run`, with headers for each request. Neither Ctrl-C nor the end of the terminal reaches it."""

@@ -14,9 +14,9 @@ import sys
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
-from functools import cache, partial
+from functools import cache
 from typing import Any
 from urllib.parse import quote
 
@@ -30,6 +30,7 @@ from engine.cli.plugins.projects import duration_of, first_containers, folder_of
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
 """How long an engine that has gone during the upgrade may take to come back."""
+ERROR_LENGTH_MAX = 300
 BROKEN = 4
 """The exit code for a project that may not work."""
 _COMMANDS = {
@@ -107,30 +108,34 @@ class _Run:
             "MinAge": duration_of("--min-age", arguments.min_age),
         }
 
-    def _pull(self, selected: Collection[str]) -> list[str]:
-        """Pull the images of these services, and return the services for which that has failed."""
+    def _pull(self, selected: Collection[str]) -> dict[str, str]:
+        """Pull the images of these services, and return the error of each service for which that has failed."""
         services = [name for name in compose_model.services_to_pull(self._model) if name in selected]
         if not services:
-            return []
+            return {}
         say(f"Pulling the images of {self.name}.")
-        pull = partial(self._compose.run, "pull", "--ignore-buildable", *(() if sys.stderr.isatty() else ("--quiet",)))
-        if not pull(*services):
-            return []
+        pull = ("pull", "--ignore-buildable")
+        if not self._compose.run(*pull, *(() if sys.stderr.isatty() else ("--quiet",)), *services):
+            return {}
         # Compose gives up at the first failure, and its exit code does not say which one that was.
-        return [name for name in services if len(services) == 1 or pull(name)]
+        return {name: error for name in services if (error := _error_of(self._compose.command(*pull, "--quiet", name)))}
 
-    def _pull_pinned(self, pins: Mapping[str, Mapping[str, str]]) -> list[str]:
+    def _pull_pinned(self, pins: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
         """Like `_pull`, by the digests that the engine has judged. That moves no tag."""
-        can_pull = cache(self._pull_image)
+        pull = cache(self._pull_image)
         services = self._model["services"]
-        return [
-            name
+        return {
+            name: error
             for name in pins
-            if not all(can_pull(image, services[name].get("platform", "")) for image in pins[name].values())
-        ]
+            for image in pins[name].values()
+            if (error := pull(image, services[name].get("platform", "")))
+        }
 
-    def _pull_image(self, image: str, platform: str) -> bool:
-        return not _docker(self._client, "pull", "--quiet", *(("--platform", platform) if platform else ()), image)
+    def _pull_image(self, image: str, platform: str) -> str:
+        """Return the error, or ""."""
+        return _error_of(
+            [*self._client.docker, "pull", "--quiet", *(("--platform", platform) if platform else ()), image]
+        )
 
     def _build(self, selected: Collection[str], missing: Collection[str], *, may_pull: bool) -> list[str]:
         """Build what `compose up` would build, or with `--build` all. Return the services for which that has failed."""
@@ -143,7 +148,7 @@ class _Run:
                     unbuilt.append(name)
                     continue
                 is_pullable = may_pull and "image" in service and service.get("pull_policy") != "never"
-                if is_pullable and self._pull_image(service["image"], service.get("platform", "")):
+                if is_pullable and not self._pull_image(service["image"], service.get("platform", "")):
                     continue
             if self._compose.run("build", name):
                 failed.append(name)
@@ -217,6 +222,19 @@ def _run(client: Client, arguments: Namespace) -> None:
 
 def _docker(client: Client, *words: str) -> int:
     return subprocess.run([*client.docker, *words], stdout=subprocess.DEVNULL, check=False).returncode
+
+
+def _error_of(command: Sequence[str]) -> str:
+    """Run a command. If it fails, print its errors and return the last line of them; otherwise return ""."""
+    done = subprocess.run(
+        command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, errors="replace", check=False
+    )
+    if not done.returncode:
+        return ""
+    lines = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
+    for line in lines:
+        say(line)
+    return lines[-1].removeprefix("Error response from daemon: ")[:ERROR_LENGTH_MAX]
 
 
 def _lock(folder: str) -> None:

@@ -97,12 +97,20 @@ class UpgradePlan:
         self.omissions = list(self._about_stopped(stopped, needs))
         self.left_out: set[str] = set()
         self.services: set[str] = set()
+        unpulled: dict[str, str] = {}
+        waiting_for_pull: set[str] = set()
         for part in ([name for name in part if name not in staying] for part in parts):
-            if omissions := list(self._omissions_of(part)):
+            if errors := {name: error for name in part if (error := self._pull_error(name))}:
+                unpulled |= errors
+                waiting_for_pull.update(part)
+            elif omissions := list(self._omissions_of(part)):
                 self.omissions += omissions
                 self.left_out.update(part)
             elif not self._own_changes.keys().isdisjoint(part):
                 self.services.update(part)
+        if unpulled:
+            self.omissions.append(_about_pulls(waiting_for_pull, unpulled))
+            self.left_out |= waiting_for_pull
 
         self._orphaned = sorted(self._deployed.keys() - wanted.keys() - set(request.inactive))
         # An orphan may be the former name of a service that is not updated.
@@ -261,18 +269,22 @@ class UpgradePlan:
                 advice = f"Add the profile of {other} to `COMPOSE_PROFILES` in the project's `.env`."
                 yield _error(f"profile {other}", text, advice)
 
-    def _about_images(self, name: str, subject: str) -> Iterator[Omission]:
-        request = self._request
-        advice = "See the output of `docker upgrade`."
-        if name in request.failed_pulls or name in request.failed_builds:
-            verb = "pulled" if name in request.failed_pulls else "built"
-            yield _error(f"image {name}", f"{subject} an image of {name} cannot be {verb}", advice)
-            return
+    def _pull_error(self, name: str) -> str:
+        """Return why a service's images cannot be had from their registries; "" if they can."""
         for image, answer in self.images.answers(name):
             if answer.problem:
                 problem = "is not in its registry" if answer.problem is Problem.MISSING else "cannot be looked up"
-                yield _error(f"image {name}", f"{subject} the image {image} {problem}", advice)
-            elif answer.at < answer.since + request.min_age and not (
+                return f"the image {image} {problem}"
+        return self._request.failed_pulls.get(name, "")
+
+    def _about_images(self, name: str, subject: str) -> Iterator[Omission]:
+        request = self._request
+        if name in request.failed_builds:
+            advice = "See the output of `docker upgrade`."
+            yield _error(f"image {name}", f"{subject} an image of {name} cannot be built", advice)
+            return
+        for image, answer in self.images.answers(name):
+            if answer.at < answer.since + request.min_age and not (
                 parse(image).digest or self.images.runs(name, image)
             ):
                 sighting = self._state.noted.tags.get(image)
@@ -369,6 +381,15 @@ class UpgradePlan:
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
             yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
         yield from self._facts.mounts.unmatched_labels()
+
+
+def _about_pulls(left_out: Collection[str], errors: Mapping[str, str]) -> Omission:
+    """Return one reason for all failed pulls, because a registry that is away fails those of many services."""
+    first = min(errors)
+    more = f" and of {len(errors) - 1} more" if len(errors) > 1 else ""
+    text = f"Not updated: {listed(left_out)}, because the pull of {first}{more} has failed: {errors[first].rstrip('.')}"
+    advice = "If this happens again, check the registry, your login and the names of the images."
+    return _error(f"pull {first} {len(errors)}", text, advice)
 
 
 def _error(key: str, text: str, advice: str) -> Omission:

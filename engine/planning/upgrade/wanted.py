@@ -79,7 +79,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         inactive: The services of inactive profiles.
         files: The absolute paths of the Compose files that the user has named.
         only: Update only these services and the others in their parts (parts.py); empty for all services.
-        failed_pulls: The services with an image that could not be pulled.
+        failed_pulls: The error for each service with an image that could not be pulled.
         failed_builds: The services whose image could not be built.
         retry: `--retry`: also update services that would be left out as a precaution, such as one whose new version has
             failed before.
@@ -93,7 +93,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     inactive: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     only: tuple[str, ...] = ()
-    failed_pulls: tuple[str, ...] = ()
+    failed_pulls: dict[str, Annotated[str, msgspec.Meta(min_length=1)]] = {}
     failed_builds: tuple[str, ...] = ()
     retry: bool = False
     remove_orphans: bool = False

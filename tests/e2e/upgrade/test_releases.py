@@ -100,6 +100,14 @@ def test_a_dry_run_only_asks_the_registry(releases: Releases) -> None:
     assert "the old version works again" in site.condition("upgrade")
 
 
+def test_a_registry_that_is_away_is_one_reason_with_its_error(releases: Releases) -> None:
+    releases.stop_registry()
+    result, reason, _advice, _more = releases.site.upgrade(1).splitlines()[-4:]
+    assert result == "shop was not updated."
+    assert reason.startswith("Not updated: app, vault, because the pull of app and of 1 more has failed: ")
+    assert "refused" in reason
+
+
 def test_a_young_image_waits_even_if_somebody_else_has_pulled_it(releases: Releases) -> None:
     site, engine = releases.site, releases.engine
     site.app["pull_policy"] = "always"

@@ -312,7 +312,7 @@ def test_a_failure_of_the_client_is_a_warning_and_a_stopped_service_is_left_alon
     site = deploy(shop())
     for problem, settings in (
         ("config` has failed", {"typo": 1}),
-        ("be pulled", {"image": "127.0.0.1:1/app", "pull_policy": "always"}),
+        ("pull of app has failed", {"image": "127.0.0.1:1/app", "pull_policy": "always"}),
     ):
         site.services["app"] = site.app | settings
         site.upgrade(1)

@@ -71,7 +71,7 @@ def test_a_new_image_is_an_update_and_has_its_version_in_the_message(tell: Any) 
 @pytest.mark.parametrize(
     ("file", "options", "said"),
     [
-        (BOTH, {"FailedPulls": ["db"]}, "an image of db cannot be pulled"),
+        (BOTH, {"FailedPulls": {"db": "denied"}}, "the pull of db has failed: denied"),
         (BOTH, {"FailedBuilds": ["app"]}, "an image of app cannot be built"),
         (changed(BOTH, "db", mounts=("other:/data",)), {}, f"/data of db would get other instead of {VOLUME}"),
         (changed(BOTH, "db", mounts=()), {}, f"/data of db would get nothing instead of {VOLUME}"),
