@@ -150,6 +150,12 @@ class DataSurvey:
                     problem = f"the folder {data.name} of {mount.service} is gone"
                     return Obstacle(data, problem, remedy="mount its disk, or create it again")
             return None
+        if (real_path := await self._files.real_path(data.name)) != data.name:
+            remedy = (
+                f"name it {real_path} in the Compose file, or if its path is relative enter the project with `cd -P`, "
+                "and then recreate its containers with `docker compose up -d`"
+            )
+            return Obstacle(data, f"the path of the folder {data.name} has a symbolic link", remedy=remedy)
         folder = await self._files.find_folder(data.name)
         if not may_be_share and (problems := await self._snapshots.shares_among([folder])):
             return Obstacle(data, problems[0])
