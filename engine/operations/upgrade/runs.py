@@ -155,7 +155,10 @@ class UpgradeRuns:
         if plan.changes and not coverage.refusals:
             outcome = await self._upgrade(run, coverage, send, cause)
         else:
-            outcome = messages.without_upgrade(run.state, plan.omissions, coverage.refusals)
+            has_moved_tags = not request.min_age and any(map(plan.images.pulled, plan.selected))
+            outcome = messages.without_upgrade(
+                run.state, plan.omissions, coverage.refusals, has_moved_tags=has_moved_tags
+            )
             await self._report(project, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)

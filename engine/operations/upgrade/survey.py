@@ -179,6 +179,7 @@ class DataSurvey:
         needed = sum(size * (2 if isinstance(data, Volume) else 1) for data, size in copy_bytes.items())
         if needed <= (free := await self._files.free_bytes()):
             return []
-        text = f"the snapshot and its restore need up to {human_size(needed)}, and {human_size(free)} is free"
+        room = f"{human_size(free)} is free beyond the disk's reserve"
+        text = f"the snapshot and its restore need up to {human_size(needed)}, and {room}"
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [Omission(key="room", text=text, advice=advice, exit_code=ExitCode.INCOMPLETE)]

@@ -36,14 +36,19 @@ def described(changes: Mapping[str, str]) -> str:
     return abridged([f"{service} ({change})" for service, change in changes.items()], NAMES_MAX)
 
 
-def without_upgrade(state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission]) -> Outcome:
-    """Return the outcome of a `docker upgrade` that has changed nothing.
+def without_upgrade(
+    state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission], *, has_moved_tags: bool = False
+) -> Outcome:
+    """Return the outcome of a `docker upgrade` that has changed no container.
 
     Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have.
     """
     reasons = (*refusals, *omissions)
     result = f"{state.project} was not updated." if reasons else f"{state.project} is up to date."
-    outcome = _outcome(state.project, [result], [], reasons, state.breakage)
+    facts = [result]
+    if has_moved_tags and refusals:
+        facts.append("New images were pulled, and a plain `docker compose up` would deploy them without a snapshot.")
+    outcome = _outcome(state.project, facts, [], reasons, state.breakage)
     is_news = any(reason.is_warning and reason.key not in state.outcome.reasons for reason in reasons)
     return replace(outcome, is_news=is_news)
 
@@ -150,6 +155,7 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
     )
     if state.open and rollback.failure:
         breakage = breakage_of(project, state.open, rollback.failure, "because that has failed", state.breakage)
+        breakage = replace(breakage, remedy=f"First remove what has made the rollback fail. {breakage.remedy}")
     elif errors:
         cause = f"The rollback of {project} has failed, and could not be undone. {errors[0]}"
         breakage = Breakage(cause=cause, remedy="Repair it.", container_ids=(), members=rollback.former)

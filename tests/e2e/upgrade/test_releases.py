@@ -100,6 +100,12 @@ def test_a_dry_run_only_asks_the_registry(releases: Releases) -> None:
     assert "the old version works again" in site.condition("upgrade")
 
 
+def test_a_refusal_says_that_the_pulled_images_wait_for_compose_up(releases: Releases) -> None:
+    releases.publish("app", "2")
+    releases.engine.cli("pause", "shop-app-1")
+    assert "a plain `docker compose up` would deploy them without a snapshot" in releases.site.upgrade(1)
+
+
 def test_a_registry_that_is_away_is_one_reason_with_its_error(releases: Releases) -> None:
     releases.stop_registry()
     result, reason, _advice, _more = releases.site.upgrade(1).splitlines()[-4:]

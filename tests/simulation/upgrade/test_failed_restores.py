@@ -53,6 +53,7 @@ def test_a_failed_upgrade_whose_restore_fails_stays_in_place_as_an_error(tell: A
         shop.world.refuse("swap snapshot", SWAP_ATTEMPTS * 2)
         result = await shop.upgrade(BAD)
         assert (result.exit_code, shop.data[VOLUME], await shop.history()) == (4, DAMAGED, ["failed"])
+        assert "To do: First remove what has made the rollback fail." in result.message
         assert "upgrade error" in await shop.conditions()
         assert ((await shop.roll_back(WITH_DATA)).exit_code, shop.running()) == (0, (1, ORDERS))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -79,7 +80,8 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             new_bytes += unshared_bytes
             needed_bytes += unshared_bytes if takes_room else 0
         if needed_bytes > (room_bytes := fields["room_bytes"]):
-            amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
+            needed_mb, room_mb = math.ceil(needed_bytes / 1e6), math.floor(room_bytes / 1e6)
+            amounts = f"the copy needs {needed_mb} MB, and there is room for {room_mb} MB"
             raise TaskError("disk full", f"no space left on device: {amounts} beyond the disk's reserve")
         report(found={"total_bytes": new_bytes})
         live = fields["live"]
