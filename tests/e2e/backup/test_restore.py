@@ -65,6 +65,21 @@ def test_a_place_outside_the_project_needs_a_yes_on_a_terminal(server: Server, t
     assert (tmp_path / ".hidden/data/rows").read_text() == "1\n"
 
 
+def test_a_job_whose_container_was_pruned_gets_its_image_back_or_is_named(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.engine.post("/images/load?quiet=1", image_of(busybox_layer(), Cmd=["job"]).docker_archive("job:latest"))
+        app = service(depends_on={"job": {"condition": "service_completed_successfully"}})
+        server.deploy("shop", {"app": app, "job": {"image": "job", "command": ["true"]}})
+        server.run("cd shop; docker container prune -f; docker backup; docker rmi job")
+        assert "job had neither a container nor its image job" in server.run("cd shop; docker backup")
+
+        server.run("cd shop; docker compose down; cd ..; mv shop lost")
+        first = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]
+        server.run(server.run(f"{RESTORE} --backup {first}").rpartition("Start it with: ")[2])
+        assert server.run("docker wait shop-job-1").strip() == "0"
+
+
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
     older = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]

@@ -55,10 +55,11 @@ def describe_container(client: Client, container_id: str, saved: Collection[str]
 def describe_images(client: Client, containers: Sequence[Container], services: Mapping[str, Any]) -> list[Image]:
     """Describe the images that run, each with the names from which its containers were created.
 
-    Of two images with one name, that of the newer container gets it. Images that services only mount, or need for
-    their hooks, are taken by their present names.
+    Of two images with one name, that of the newer container gets it. Images that services only mount or need for
+    their hooks, and those of services without a container, are taken by their present names.
     """
-    wanted = (name for service in services.values() for name in (*service["MountedImages"], *service["HookImages"]))
+    wanted = [name for service in services.values() for name in (*service["MountedImages"], *service["HookImages"])]
+    wanted += (services[name]["Image"] for name in _without_containers(containers, services))
     ids = {name: id_of_image(client, name) for name in sorted(set(wanted))}
     for container in sorted(containers, key=lambda container: container.inspected["Created"]):
         ids[container.inspected["Config"]["Image"]] = container.image_id
@@ -75,6 +76,12 @@ def describe_images(client: Client, containers: Sequence[Container], services: M
     return images
 
 
+def _without_containers(containers: Iterable[Container], services: Mapping[str, Any]) -> list[str]:
+    """Return the services that `compose up` would create, such as a job whose container was pruned."""
+    present = {container.service for container in containers}
+    return [name for name, service in services.items() if service["Replicas"] and name not in present]
+
+
 def _registry_digest(image: Mapping[str, Any]) -> str:
     """Return a digest by which an image was pulled, or "". One that was built or loaded has digests of no registry."""
     pulled = {_familiar(origin["Repository"]) for origin in image.get("Identity", {}).get("Pull", ())}
@@ -86,9 +93,17 @@ def _familiar(repository: str) -> str:
 
 
 def differences(
-    containers: Iterable[Container], services: Mapping[str, Any], images: Mapping[str, str]
+    containers: Sequence[Container], services: Mapping[str, Any], images: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield a sentence for each container that `compose up` would replace. `images` has the id of each name."""
+    """Yield a sentence for each container that `compose up` would replace or create.
+
+    `images` has the id of each name, or "".
+    """
+    for name in _without_containers(containers, services):
+        if images[image := services[name]["Image"]]:
+            yield f"{name} had no container, so the backup has the image that was named {image} at that time."
+        else:
+            yield f"{name} had neither a container nor its image {image}. Pull or build that after a restore."
     for container in containers:
         config = container.inspected["Config"]
         ran = f"{container.name} ran {config['Image']} ({container.image_id[:19]})"
