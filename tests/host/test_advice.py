@@ -99,6 +99,16 @@ def test_a_second_database_starts_on_dockers_folder_neither_by_request_nor_at_a_
     assert host.out(f"{IN_ISHMAEL}; docker ps -q") == ""
 
 
+def test_after_a_trial_and_the_advice_of_migrate_compose_keeps_dockers_data(host: SystemdHost) -> None:
+    write_project(host, command="sleep 9999", init=True, volumes=["/uploads"])
+    host.out("cd /srv/shop; docker compose up -d; docker compose exec db touch /uploads/real")
+    host.out(f"{IN_ISHMAEL}; docker compose up -d; docker compose stop")
+    for command in re.findall(r"`(docker .+?)`", host.run("ishmaeld migrate --dry-run").stdout):
+        host.out(command)
+    host.out("ishmaeld migrate; cd /srv/shop; docker compose up -d")
+    assert host.out("docker ps -a --format '{{.Names}}'; docker exec shop-db-1 ls /uploads") == "shop-db-1\nreal"
+
+
 @pytest.mark.parametrize(
     ("page", "start"),
     [("guides/other-disks.md", "Stop the engine"), ("getting-started/move-from-docker.md", "| `volumes`, or another")],

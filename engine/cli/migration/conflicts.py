@@ -12,6 +12,7 @@ import httpx
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.system.names import IMPORT_PREFIX
+from engine.aggregates.values.container.compose import project_of
 from engine.cli.migration import containers, trees, units, volumes
 from engine.cli.migration.client import inspect, read_status, say, texts, users_of
 from engine.cli.migration.docker_root import Document
@@ -53,7 +54,7 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
     """Return what Ishmael still has of an earlier migration, and has not used since.
 
     Raises:
-        ConfigError: Another object has a name that the import needs.
+        ConfigError: Another object has a name that the import needs, or belongs to one of Docker's Compose projects.
     """
     taken = {}
     for docker_object in source.objects:
@@ -65,6 +66,11 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
             is_in_same_plugin = bool(docker_object.volume_plugin) and own.get("Driver") == docker_object.volume_plugin
             if own and own != same_image and not is_in_same_plugin:
                 taken[ref] = own
+    records = (found.record for found in source.objects if found.kind is ObjectKind.CONTAINER)
+    projects = set(map(_project_of, records)) - {""}
+    if projects:
+        present = (await containers.inspect_all(ishmael)).items()
+        taken |= {ObjectRef.container(name): own for name, own in present if _project_of(own) in projects}
     if not taken:
         return set()
     unused = (await read_status(ishmael)).added - await used_since(source.launcher, ishmael, data_root)
@@ -73,6 +79,8 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
             if ref.kind is ObjectKind.VOLUME:
                 users = await users_of(ishmael, ref.name)
                 say(f"{ref}: {_volume_advice(taken[ref], users, unused.intersection(taken))}")
+            elif ref.kind is ObjectKind.CONTAINER and (project := _project_of(taken[ref])) in projects:
+                say(f"{ref}: {_project_advice(ref.name, project)}")
             else:
                 say(f"{ref}: {_advice(ref)}")
         raise ConfigError(
@@ -82,6 +90,18 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
     # An unused volume has only unused copies of containers. Docker may have removed their originals since.
     holders = [await users_of(ishmael, ref.name) for ref in taken if ref.kind is ObjectKind.VOLUME]
     return set(taken).union(*map(unused.intersection, holders))
+
+
+def _project_of(container: Document) -> str:
+    return project_of((container.get("Config") or {}).get("Labels"))
+
+
+def _project_advice(name: str, project: str) -> str:
+    """Say how to get rid of a service's container. A new name is not enough, because Compose goes by labels."""
+    return (
+        f"Compose would take it for part of Docker's project {project}, and could keep it instead of Docker's. "
+        f"Save its own files and logs, and run `{_DOCKER} rm -f {name}`. Its volumes stay"
+    )
 
 
 def _is_replaceable(ref: ObjectRef, own: Document) -> bool:

@@ -549,6 +549,26 @@ async def test_a_volume_of_a_plugin_is_the_same_or_must_not_be_removed(
     assert "Do not remove it" in capsys.readouterr().out
 
 
+async def test_a_container_of_one_of_dockers_projects_must_go_whatever_its_name(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = {"Labels": {"com.docker.compose.project": "wiki", "com.docker.compose.config-hash": "1"}}
+    answers = {
+        "/imports/status": {"recorded": {}},
+        "/containers/json": [{"Id": "1"}],
+        "/containers/1/json": {"Id": "1", "Name": "/renamed", "Config": config, "NetworkSettings": {"Networks": {}}},
+    }
+    source = Mock(objects=[records.DockerObject(ObjectKind.CONTAINER, "wiki-db-1", {"ID": "2", "Config": config})])
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        return httpx.Response(200 if request.url.path in answers else 404, json=answers.get(request.url.path, {}))
+
+    async with httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://localhost") as client:
+        with pytest.raises(ConfigError, match="already has container renamed"):
+            await conflicts.outdated(source, client, tmp_path)
+    assert "rm -f renamed`" in capsys.readouterr().out
+
+
 async def test_other_paths_to_the_files_of_volumes_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     one, two, site = (tmp_path / f"docker/volumes/{name}/_data" for name in ("one", "two", "site"))
     for folder in (one.parent, two.parent, site, tmp_path / "srv/share", tmp_path / "sftp"):
