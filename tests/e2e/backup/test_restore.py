@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -78,6 +79,32 @@ def test_a_job_whose_container_was_pruned_gets_its_image_back_or_is_named(tmp_pa
         first = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]
         server.run(server.run(f"{RESTORE} --backup {first}").rpartition("Start it with: ")[2])
         assert server.run("docker wait shop-job-1").strip() == "0"
+
+
+@pytest.mark.parametrize("settings", [{}, {"ipv4_address": "10.77.0.9"}], ids=["any address", "fixed address"])
+def test_a_network_whose_subnet_is_taken_gets_another_if_it_can(tmp_path: Path, settings: dict[str, str]) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init; docker network create --subnet 10.77.0.0/24 proxy")
+        server.deploy("shop", {"app": service(networks={"proxy": settings})}, networks={"proxy": {"external": True}})
+        server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; docker network rm proxy")
+        server.run("docker network create --subnet 10.77.0.0/16 other")
+        if settings:
+            assert "whose addresses are fixed. Remove that network" in server.run(RESTORE, 1)
+            server.run("docker network rm other")
+        output = server.run(RESTORE)
+        assert ("proxy, so it gets a new one" in output) != bool(settings)
+        server.run(output.rpartition("Start it with: ")[2])
+
+
+def test_the_advice_for_an_image_name_that_others_use_gives_it_back(server: Server) -> None:
+    server.run("docker compose -p shop down -v; mv shop lost")
+    newer = image_of(busybox_layer(), Cmd=["newer"]).docker_archive("busybox:latest")
+    server.engine.request("POST", "/images/load?quiet=1", newer)
+    newer_id = server.run("docker create --name neighbour busybox >/dev/null; docker inspect -f '{{.Id}}' busybox")
+    free, give_back = re.findall("`(.*?)`", server.run(RESTORE, 1).partition("The name busybox")[2])
+    assert start(server, server.run(f"{free}; {RESTORE}")) == ["1", "2", "3"]
+    server.run(give_back)
+    assert server.run("docker inspect -f '{{.Id}}' busybox") == newer_id
 
 
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:

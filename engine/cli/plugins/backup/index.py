@@ -89,6 +89,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         volumes: The body of the request for each external volume without saved files.
         differences: Sentences about the containers that did not match the Compose files.
         unsaved: What the project mounts and the backup lacks, each with the reason.
+        fixed_subnets: The external networks that cannot be given another subnet.
     """
 
     version: Literal[1]
@@ -107,6 +108,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[Name, dict[str, Any]]
     differences: list[str]
     unsaved: list[str]
+    fixed_subnets: list[str] = []
 
 
 def decode_index(text: bytes) -> Index:

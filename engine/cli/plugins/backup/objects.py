@@ -124,6 +124,13 @@ def describe_networks(client: Client, model: Mapping[str, Any]) -> dict[str, dic
     }
 
 
+def with_fixed_subnets(networks: Mapping[str, Mapping[str, Any]], containers: Iterable[Container]) -> list[str]:
+    """Return the networks that are no bridges, or on which one of the containers has a fixed address."""
+    attachments = (pair for found in containers for pair in found.inspected["NetworkSettings"]["Networks"].items())
+    with_addresses = {name for name, attachment in attachments if any((attachment.get("IPAMConfig") or {}).values())}
+    return [name for name, network in networks.items() if network["Driver"] != "bridge" or name in with_addresses]
+
+
 def describe_volumes(client: Client, model: Mapping[str, Any], saved: Collection[str]) -> dict[str, dict[str, Any]]:
     volumes = (find(client, "volumes", name) for name in compose_model.external_names(model, "volumes"))
     return {

@@ -101,12 +101,24 @@ class RestorePlan:
             yield f"The project {index.project} exists. Remove it first, with `docker compose -p {index.project} down`."
         for image in index.images:
             for name in image.names:
-                if objects.id_of_image(self._client, name) not in ("", image.image_id):
-                    yield f"The name {name} means another image here. Free it with `docker rmi --force {name}`."
+                if (other_id := objects.id_of_image(self._client, name)) not in ("", image.image_id):
+                    yield self._about_image_name(name, other_id)
         for source, place in self.places.items():
             if place and not (self.has_data and source in index.data):
                 problem = self._about_volume(source) if is_volume(source) else self._about_path(source, place)
                 yield from filter(None, [problem])
+
+    def _about_image_name(self, name: str, image_id: str) -> str:
+        problem = f"The name {name} means another image here."
+        rows = self._client.json("GET", "/containers/json", {"all": True})
+        users = sorted(row["Names"][0].removeprefix("/") for row in rows if row["ImageID"] == image_id)
+        if not users:
+            return f"{problem} Free it with `docker rmi --force {name}`."
+        aside = f"before-restore:{image_id.removeprefix('sha256:')[:12]}"
+        return (
+            f"{problem} Free it with `docker tag {name} {aside} && docker rmi {name}`. When this project has started, "
+            f"give it back with `docker tag {aside} {name}`, or Compose gives {', '.join(users)} the backup's image."
+        )
 
     def _about_volume(self, name: str) -> str:
         if (volume := objects.find(self._client, "volumes", name)) is None:

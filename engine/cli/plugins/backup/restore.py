@@ -111,9 +111,10 @@ class Restore:
     def _write(self) -> None:
         index = self._index
         plan = self._plan
-        for kind, settings in (("networks", index.networks), ("volumes", index.volumes)):
-            for name in plan.missing(kind, settings):
-                self._client.post_json(f"/{kind}/create", {**settings[name], "Name": name})
+        for name in plan.missing("networks", index.networks):
+            self._create_network(name)
+        for name in plan.missing("volumes", index.volumes):
+            self._client.post_json("/volumes/create", {**index.volumes[name], "Name": name})
         # An import needs empty folders, so the trees and files that lie in them come after it.
         if plan.written(index.data) and not plan.has_data:
             self._import_data()
@@ -127,6 +128,21 @@ class Restore:
         # The images are last, so that a registry that has gone does not keep the data from its owner.
         self._restore_images()
         self._create_placeholders()
+
+    def _create_network(self, name: str) -> None:
+        """Create an external network. A project that was restored earlier may have been given its subnet."""
+        settings = {**self._index.networks[name], "Name": name}
+        try:
+            self._client.post_json("/networks/create", settings)
+        except CommandError as error:
+            if "Pool overlaps" not in str(error):
+                raise
+            problem = f"Another network has the subnet of the network {name}"
+            if name in self._index.fixed_subnets:
+                remedy = f"Remove that network, or create {name} yourself, and run this command again"
+                raise CommandError(f"{problem}, whose addresses are fixed. {remedy}.") from error
+            self._client.post_json("/networks/create", settings | {"IPAM": None})
+            print_warnings([f"{problem}, so it gets a new one. Check settings that name it, such as trusted proxies."])
 
     def _claim(self, folders: Sequence[str]) -> None:
         """Create folders, and let the engine record that they are this restore's."""

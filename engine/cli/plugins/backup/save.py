@@ -118,6 +118,7 @@ class Backup:
         names = {service["Image"] for service in self._services.values()}
         present = {name: objects.id_of_image(client, name) for name in names}
         profiles = self._arguments.profile or os.environ.get("COMPOSE_PROFILES", "").split(",")
+        networks = objects.describe_networks(client, self._model)
         return Index(
             version=1,
             project=self.project,
@@ -131,7 +132,8 @@ class Backup:
             files=digests,
             images=objects.describe_images(client, containers, self._services),
             containers=containers,
-            networks=objects.describe_networks(client, self._model),
+            networks=networks,
+            fixed_subnets=objects.with_fixed_subnets(networks, containers),
             volumes=objects.describe_volumes(client, self._model, saved),
             differences=list(objects.differences(containers, self._services, present)),
             unsaved=layout.unsaved,
