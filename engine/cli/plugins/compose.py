@@ -104,6 +104,12 @@ class Compose:
         done = subprocess.run([*self._client.docker, *words], input="", capture_output=True, text=True, check=False)
         return [name for name in done.stdout.split() if name not in model["services"]]
 
+    def model_of_all_profiles(self) -> Any:
+        """Like `model`, with the services of inactive profiles. Return None if one of them has an error."""
+        command = self.command("--profile", "*", "config", "--no-consistency", "--format", "json")
+        done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+        return None if done.returncode else json.loads(done.stdout)
+
     def hashes(self, name: str, overrides: Mapping[str, object]) -> dict[str, str]:
         """Return the hash of each service, after `overrides` has replaced some settings of services.
 

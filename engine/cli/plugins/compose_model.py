@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import posixpath
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -83,6 +84,23 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
             text = json.dumps(network, separators=(",", ":"), ensure_ascii=False).translate(_GO_ESCAPES)
             hashes[key] = hashlib.sha256(_unescaped(text).encode()).hexdigest()
     return hashes
+
+
+def secret_mounts(model: Mapping[str, Any], name: str) -> dict[str, object]:
+    """Return the files that Compose binds for a service's `secrets` and `configs`, like the mounts of `services`."""
+    mounts: dict[str, object] = {}
+    for kind, folder in (("secrets", "/run/secrets"), ("configs", "/")):
+        for use in model["services"][name].get(kind, ()):
+            if file := model.get(kind, {}).get(use["source"], {}).get("file"):
+                path = posixpath.join(folder, use.get("target") or use["source"])
+                mounts[_unescaped(path)] = {"Source": _unescaped(file), "IsWritable": False}
+    return mounts
+
+
+def bound_paths(model: Mapping[str, Any], name: str) -> list[str]:
+    """Return all paths of the host that a service binds, including its secrets and configs."""
+    mounts: dict[str, Any] = _mounts(model["services"][name], model.get("volumes", {})) | secret_mounts(model, name)
+    return [mount["Source"] for mount in mounts.values() if mount["Source"].startswith("/")]
 
 
 def external_names(model: Mapping[str, Any], kind: str) -> list[str]:

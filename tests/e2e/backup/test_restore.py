@@ -107,6 +107,23 @@ def test_the_advice_for_an_image_name_that_others_use_gives_it_back(server: Serv
     assert server.run("docker inspect -f '{{.Id}}' busybox") == newer_id
 
 
+def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Path) -> None:
+    job = {"image": "busybox", "command": ["cat", "/run/secrets/key"], "secrets": ["key"]}
+    tool = {"image": "busybox", "profiles": ["tools"], "volumes": [f"{tmp_path}/certificates:/c", "./own:/own"]}
+    app = service(volumes=["/uploads"], depends_on={"job": {"condition": "service_completed_successfully"}})
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir -p certificates shop/own; echo hush > key")
+        server.deploy("shop", {"app": app, "job": job, "tool": tool}, secrets={"key": {"file": f"{tmp_path}/key"}})
+        report = server.run("cd shop; docker container prune -f; docker backup")
+        assert f"Not saved: {tmp_path}/certificates (of tool, whose profile is not active).\n" in report
+
+        server.run("cd shop; docker compose down -v; cd ..; mv shop lost; rm key")
+        output = server.run(f"{RESTORE} --folder {tmp_path}/key")
+        assert "not started yet" in server.run("cd shop; docker backup", 1)
+        server.run(output.rpartition("Start it with: ")[2])
+        assert server.run("docker logs shop-job-1") == "hush\n"
+
+
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
     older = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]

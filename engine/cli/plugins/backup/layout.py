@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup.index import innermost, is_volume, is_within
 from engine.cli.plugins.backup.project_files import ProjectFiles
 from engine.cli.plugins.backup.restic import local_repository
@@ -60,6 +61,17 @@ class Layout:
         self.unsaved += (f"{name} (a volume that no service mounts)" for name in sources["Unused"])
         if files.has_includes():
             self.unsaved.append(f"files outside {files.folder} that `include` or `extends` name")
+
+    def name_inactive(self, model: Mapping[str, Any] | None, active: Collection[str]) -> None:
+        """Add to `unsaved` what only the services of inactive profiles bind. `model` has all profiles, or is None."""
+        if model is None:
+            self.unsaved.append("what the services of inactive profiles bind (Compose cannot read them)")
+            return
+        for name in sorted(model["services"].keys() - set(active)):
+            for path in filter(has_entry, compose_model.bound_paths(model, name)):
+                is_named = any(line.startswith(f"{path} (") for line in self.unsaved)
+                if not (is_named or self._is_saved(path) or self._place_of_file(path) in self.singles):
+                    self.unsaved.append(f"{path} (of {name}, whose profile is not active)")
 
     def left_out_of(self, folder: str) -> list[str]:
         """Return the paths in a tree that are in another part, or in none."""

@@ -11,10 +11,11 @@ from urllib.parse import quote
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup.index import Container, Image
 from engine.cli.plugins.client import Client, CommandError, NotFoundError
-from engine.cli.plugins.projects import COMPOSE
+from engine.cli.plugins.projects import COMPOSE, containers_with
 
 RESTORE_HEADER = "Ishmael-Restore"
 _NETWORK_SETTINGS = "Driver IPAM EnableIPv4 EnableIPv6 Internal Attachable Options Labels".split()
+_PLACEHOLDER_HASH = "restored"
 _VOLUME_ID_LENGTH = 64
 _EMPTY_ARCHIVE_BYTES = 1024
 
@@ -172,6 +173,11 @@ def _empty_image(client: Client) -> str:
     return str(last["status"])
 
 
+def has_placeholders(client: Client, project: str) -> bool:
+    rows = containers_with(client, f"{COMPOSE}project={project}")
+    return any(row["Labels"].get(f"{COMPOSE}config-hash") == _PLACEHOLDER_HASH for row in rows)
+
+
 def create_placeholder(
     client: Client, project: str, container: Container, volumes: Mapping[str, str], key: str
 ) -> None:
@@ -181,7 +187,7 @@ def create_placeholder(
         "service": container.service,
         "container-number": container.number,
         "oneoff": "False",
-        "config-hash": "restored",
+        "config-hash": _PLACEHOLDER_HASH,
     }
     mounts = [
         {"Type": "volume", "Source": name, "Target": path, "VolumeOptions": {"NoCopy": True}}

@@ -50,11 +50,15 @@ class Backup:
     def start(self, every_ns: int) -> Any:
         """Check what needs no snapshot, and return the engine's messages. The run lasts until they are closed."""
         self._files = find_files(self._compose, self._arguments)
+        if objects.has_placeholders(self._client, self.project):
+            raise CommandError("The project was restored, but not started yet. Start it first.")
         self._restic.check_access()
         overrides = compose_model.namespace_overrides(self._model, first_containers(self._client, self.project))
         self._services: Mapping[str, Any] = compose_model.services(
             self._model, self._compose.hashes(self.project, overrides)
         )
+        for name, service in self._services.items():  # A service may have no container that shows them.
+            service["Mounts"] |= compose_model.secret_mounts(self._model, name)
         request = {
             "Services": self._services,
             "Folder": self._files.folder,
@@ -68,6 +72,7 @@ class Backup:
         """Store all parts, and return the id of the backup."""
         with tempfile.TemporaryFile() as singles:
             layout, container_ids, snapshot = self._await_snapshot(messages, singles, data_root)
+            layout.name_inactive(self._compose.model_of_all_profiles(), self._services)
             digests = self._digests or write_archive(layout.singles, singles)
             index = self._describe(layout, container_ids, digests)
             self._announce(layout, index)
