@@ -127,6 +127,18 @@ def test_nothing_writes_to_the_old_disk_while_the_volumes_move(host: SystemdHost
     assert host.out("wc -l </srv/disk/db/_data/rows") == "200"
 
 
+def test_a_new_project_gets_its_anonymous_volume_after_the_way_back(host: SystemdHost) -> None:
+    db = {"image": "shop", "command": "sleep 9999", "init": True}
+    host.write("/srv/shop/compose.yaml", json.dumps({"services": {"db": db | {"volumes": ["/data"]}}}))
+    host.out("docker -H unix:///run/ishmael.sock rmi shop; ishmaeld migrate")
+    host.out("cd /srv/shop; docker compose up -d; docker compose exec db sh -c 'seq 100 >/data/rows'")
+    (volume,) = re.findall(r"mount the volume (\w+) there", host.out("ishmaeld migrate-back --force"))
+    project = {"services": {"db": db | {"volumes": [f"{volume}:/data"]}}, "volumes": {volume: {"external": True}}}
+    host.write("/srv/shop/compose.yaml", json.dumps(project))
+    host.out("cd /srv/shop; docker compose up -d")
+    assert host.out("docker exec shop-db-1 wc -l /data/rows") == "100 /data/rows"
+
+
 def test_after_an_update_and_the_way_back_docker_runs_the_newer_image(host: SystemdHost) -> None:
     def make_image(version: int) -> None:
         host.out(

@@ -205,6 +205,12 @@ def left_in_ishmael(containers: Containers, imported: Mapping[str, str]) -> Iter
     for name in running(containers):
         if name not in imported:
             yield f"container {name} does not exist in Docker, so it is only stopped"
+            for path, volume in volume_mounts(containers[name]).items():
+                if ANONYMOUS_VOLUME.fullmatch(volume):
+                    yield (
+                        f"a new container in Docker would start with an empty {path}. To keep the data of {name}, "
+                        f"mount the volume {volume} there; a Compose file must declare it as `external`"
+                    )
 
 
 def other_binds(containers: Containers, dockers: Iterable[DockerObject]) -> Iterator[str]:

@@ -674,6 +674,12 @@ def test_the_way_back_warns_of_a_stopped_container_with_another_image() -> None:
     assert "db has another image" in warning
 
 
+def test_the_way_back_names_the_anonymous_volume_of_a_new_container() -> None:
+    mounts = [{"Type": "volume", "Name": name, "Destination": f"/{name[0]}"} for name in ("a" * 64, "named")]
+    _, warning = checks.left_in_ishmael(by_name(container("db") | {"Mounts": mounts}), {})
+    assert f"an empty /a. To keep the data of db, mount the volume {'a' * 64} there" in warning
+
+
 def test_the_way_back_warns_of_a_container_with_another_bind() -> None:
     mounts = [{"Type": "bind", "Source": f"/srv/{name}", "Destination": f"/{name}"} for name in ("same", "new")]
     points = {"/same": {"Source": "/srv/same/"}, "/new": {"Source": "/srv/old"}}
