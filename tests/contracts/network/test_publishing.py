@@ -356,6 +356,30 @@ async def test_a_relay_passes_on_a_reset_after_the_data_before_it(world: World, 
                 await receiver.receive_some()
 
 
+async def test_a_relay_passes_on_an_answer_that_refuses_an_upload(world: World) -> None:
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))
+    server.settimeout(DEADLINE_S)
+
+    def refuse() -> None:
+        with server.accept()[0] as accepted:
+            accepted.recv(1)
+            accepted.sendall(b"refused")
+
+    def upload() -> None:
+        client.settimeout(DEADLINE_S)
+        with contextlib.suppress(ConnectionError):
+            client.sendall(bytes(8 << 20))
+        assert client.recv(100) == b"refused"
+
+    with server:
+        for _ in range(100):  # Either direction of the relay may notice the reset first.
+            with socket.create_connection(("::1", 8080)) as client:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(trio.to_thread.run_sync, refuse)
+                    nursery.start_soon(trio.to_thread.run_sync, upload)
+
+
 @pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
 async def test_a_relay_passes_on_the_bytes_after_urgent_data(world: World, is_closed: bool) -> None:
     container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))

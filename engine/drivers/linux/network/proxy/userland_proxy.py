@@ -129,14 +129,21 @@ def _peer_of(stream: trio.SocketStream) -> str | bytes:
         return ""
 
 
+class _SinkResetError(Exception):
+    """The receiver of a relayed stream has reset its connection."""
+
+
 async def _join_streams(client: trio.SocketStream, connect: Connect, slot: Slot) -> None:
     upstream = trio.SocketStream(await connect())
     with _detached(upstream) as inner, _detached(client) as outer:
+        reset = trio.Event()
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_copy, outer, inner, slot)
-                nursery.start_soon(_copy, inner, outer, slot)
+                nursery.start_soon(_copy, outer, inner, slot, reset, nursery.cancel_scope)
+                nursery.start_soon(_copy, inner, outer, slot, reset, nursery.cancel_scope)
         except* OSError:  # One side has reset its connection, which ends both directions.
+            reset.set()
+        if reset.is_set():
             with trio.move_on_after(_DRAIN_S):
                 await _flush(outer)
                 await _flush(inner)
@@ -149,17 +156,27 @@ def _detached(stream: trio.SocketStream) -> socket.socket:
     return sock
 
 
-async def _copy(source: socket.socket, sink: socket.socket, slot: Slot) -> None:
+async def _copy(
+    source: socket.socket, sink: socket.socket, slot: Slot, reset: trio.Event, both_directions: trio.CancelScope
+) -> None:
+    """Relay one direction. If the sink resets its connection, what it has sent before still goes the other way."""
     # Until the source has ended, an orderly close would let the receiver take a part of the stream for all of it.
     # The option is set beforehand, so that it also applies if the engine is killed.
     sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
     while True:
         await trio.lowlevel.wait_readable(source)
-        with contextlib.suppress(BlockingIOError):
+        try:
             if not await _move(source, sink, slot):
                 break
-    sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
-    sink.shutdown(socket.SHUT_WR)
+        except BlockingIOError:
+            continue
+        except _SinkResetError:
+            reset.set()
+            both_directions.deadline = trio.current_time() + _DRAIN_S
+            return
+    if not reset.is_set():  # The failed write has taken the socket's error, so the reset now reads like an end.
+        sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
+        sink.shutdown(socket.SHUT_WR)
 
 
 async def _flush(sock: socket.socket) -> None:
@@ -176,6 +193,7 @@ async def _move(source: socket.socket, sink: socket.socket, slot: Slot) -> bool:
 
     Raises:
         BlockingIOError: No bytes have arrived.
+        _SinkResetError: The sink takes no more.
     """
     read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     with closing_fd(read_fd), closing_fd(write_fd):
@@ -185,8 +203,12 @@ async def _move(source: socket.socket, sink: socket.socket, slot: Slot) -> bool:
             return False
         while True:
             slot.used()
-            with contextlib.suppress(BlockingIOError):
+            try:
                 waiting_bytes -= os.splice(read_fd, sink.fileno(), waiting_bytes)
+            except BlockingIOError:
+                pass
+            except ConnectionError as error:
+                raise _SinkResetError from error
             if not waiting_bytes:
                 return True
             await trio.lowlevel.wait_writable(sink)
