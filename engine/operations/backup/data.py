@@ -66,14 +66,16 @@ class ProjectSnapshots:
         """Find a Compose project's containers, and the volumes and folders that its snapshot would include.
 
         `services` are the services of the Compose file. If there are none, the labels on the existing containers decide
-        what is excluded. A volume or folder that cannot have a snapshot is then listed in `coverage.unsaved` instead of
-        `coverage.refusals`.
+        what is excluded, and all other volumes count as included. A volume or folder that cannot have a snapshot is
+        then listed in `coverage.unsaved` instead of `coverage.refusals`.
         """
         containers = self._store.views.containers.of_scope(f"project/{project}")
         if not containers:
             remedy = "after `docker compose down`, run `docker compose create` first"
             raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {project}; {remedy}")
         mounts = ProjectMounts(containers, services, self._store.views)
+        if not services:
+            mounts.included.update(data for data in mounts.writable if isinstance(data, Volume))
         non_data = await self._survey.non_data(mounts)
         await self.check_folders(containers, mounts.writable.difference(non_data))
         coverage = await self._survey.coverage(

@@ -77,7 +77,8 @@ class DataSurvey:
             covered: The volumes and folders that should get a snapshot.
             containers: The project's containers.
             files: The paths of Compose files, in addition to those in the labels of the containers.
-            is_for_export: The snapshot is not restored in place, so a folder that a label names may be on a share.
+            is_for_export: The snapshot is not restored in place, so a folder that a label names may be on a share, and
+                such a volume may be in use by other containers.
         """
         labelled = ((state.config.labels or {}).get(CONFIG_FILES_LABEL, "").split(",") for state in containers)
         compose_files = {normalized(path) for paths in (files, *labelled) for path in paths if path.startswith("/")}
@@ -86,12 +87,11 @@ class DataSurvey:
         obstacles: list[Obstacle] = []
         for data in covered:
             try:
+                is_forced = is_for_export and data in mounts.included
                 found = await (
-                    self._find_folder(
-                        data, mounts, own_ids, compose_files, may_be_share=is_for_export and data in mounts.included
-                    )
+                    self._find_folder(data, mounts, own_ids, compose_files, may_be_share=is_forced)
                     if isinstance(data, Folder)
-                    else self._find_volume(data, mounts, own_ids)
+                    else self._find_volume(data, mounts, own_ids, may_have_other_users=is_forced)
                 )
             except (DriverError, Rejected) as error:
                 found = Obstacle(data, error.message)
@@ -121,13 +121,13 @@ class DataSurvey:
         return coverage
 
     async def _find_volume(
-        self, data: Volume, mounts: ProjectMounts, own_ids: Collection[str]
+        self, data: Volume, mounts: ProjectMounts, own_ids: Collection[str], *, may_have_other_users: bool
     ) -> VolumeState | Obstacle | None:
         if (planned := mounts.volumes.get(data.name)) and not has_own_files(planned):
             return Obstacle(data, no_snapshots_of(planned))
         if (volume := self._store.views.volumes.get(data.name)) is None:
             return None
-        for _, user in users_of(self._store, [data]):
+        for _, user in () if may_have_other_users else users_of(self._store, [data]):
             if user.container_id not in own_ids and not is_stopped(user):
                 problem = f"{user.name} is not a service of the project, and uses the volume {data.name}"
                 return Obstacle(data, problem, remedy=f"stop {user.name} during the upgrade")
