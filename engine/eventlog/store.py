@@ -80,7 +80,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
 
     def requester(self, cause: Cause) -> Requester:
         """Return what a container records about a request."""
-        return Requester(actor=cause.actor, correlation=cause.correlation)
+        return Requester(actor=cause.actor, correlation=cause.correlation, position=self.log.position)
 
     def newest(self, container_id: str) -> ContainerState:
         """Return the newest state, including uncommitted events, for composing transactions (`Application.newest`)."""

@@ -10,10 +10,17 @@ RECOVERY_NS = 300 * 1_000_000_000
 
 
 class Requester(msgspec.Struct, frozen=True, kw_only=True):
-    """Identifies a request and the client that made it. Both fields are copied from the `Cause` of an event."""
+    """Identifies a request and the client that made it.
+
+    Attributes:
+        actor: As in the `Cause` of an event.
+        correlation: As in the `Cause` of an event.
+        position: The log's position at that time. Version 0.6 cannot read an event without it.
+    """
 
     actor: str
     correlation: str
+    position: int = 0
 
 
 class TrackRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
