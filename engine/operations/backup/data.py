@@ -66,7 +66,7 @@ class ProjectSnapshots:
         """Find a Compose project's containers, and the volumes and folders that its snapshot would include.
 
         `services` are the services of the Compose file. If there are none, the labels on the existing containers decide
-        what is excluded, and all other volumes count as included. A volume or folder that cannot have a snapshot is
+        which folders are excluded, and all volumes are included. A volume or folder that cannot have a snapshot is
         then listed in `coverage.unsaved` instead of `coverage.refusals`.
         """
         containers = self._store.views.containers.of_scope(f"project/{project}")
@@ -75,7 +75,7 @@ class ProjectSnapshots:
             raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {project}; {remedy}")
         mounts = ProjectMounts(containers, services, self._store.views)
         if not services:
-            mounts.included.update(data for data in mounts.writable if isinstance(data, Volume))
+            mounts.include_all_volumes()
         non_data = await self._survey.non_data(mounts)
         await self.check_folders(containers, mounts.writable.difference(non_data))
         coverage = await self._survey.coverage(
@@ -137,8 +137,8 @@ class ProjectSnapshots:
     def warnings(self, inventory: Inventory) -> Iterator[str]:
         """Yield warnings about volumes and paths that would be lost if the project were moved to another host.
 
-        Such a move uses an archive of the project's snapshot. The archive lacks, for example, volumes that are only
-        mounted read-only. Read-only bind mounts are missing too, but get no warning.
+        Such a move uses an archive of the project's snapshot. The archive lacks, for example, the volumes of
+        plugins. Read-only bind mounts are missing too, but get no warning.
         """
         mounts = inventory.mounts
         for data, reason in inventory.coverage.unsaved.items():
@@ -152,5 +152,3 @@ class ProjectSnapshots:
             if Volume(name) in saved and volume.anonymous:
                 problem = "it is saved, but Compose will not find it after an import"
                 yield f"volume {mounts.describe(Volume(name))} is anonymous: {problem}"
-            elif mounts.of(Volume(name)) and not mounts.can_write(Volume(name)):
-                yield f"volume {name} is left out: the project only reads it"

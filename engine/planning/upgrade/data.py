@@ -102,6 +102,13 @@ class ProjectMounts:
         volume = self.volumes.get(data.name) if isinstance(data, Volume) else None
         return volume is not None and volume.local_options.get("type") == "tmpfs"
 
+    def include_all_volumes(self) -> None:
+        """Let every volume get a snapshot, whatever its size and the labels, also if it is mounted read-only."""
+        volumes = {mount.data for mount in self.all if isinstance(mount.data, Volume)}
+        self.included |= volumes
+        self.writable |= volumes
+        self.excluded -= volumes
+
     def of(self, data: Data) -> list[Mount]:
         return [mount for mount in self.all if mount.data == data]
 

@@ -236,11 +236,13 @@ def test_a_backup_does_not_suggest_a_label_for_a_single_file(engine: Engine, tmp
     assert "single files cannot be saved" in engine.cli("snapshot", "create", "--project", "shop").stderr
 
 
-def test_an_export_has_a_volume_that_is_large_or_that_others_use(tmp_path: Path) -> None:
+def test_an_export_has_a_volume_that_is_large_or_left_out_or_that_others_use(tmp_path: Path) -> None:
     with running_engine("--folder-snapshot-limit=1MB") as engine:
         install_cli_plugins(engine)
-        engine.cli("run", *OF_SHOP, "-v", "db:/db", "busybox", "sh", "-c", "head -c 2000000 /dev/urandom >/db/rows")
+        mounts = ("-v", "db:/db", "-v", "uploads:/uploads", "-v", "keys:/keys:ro", "--label=ishmael.snapshot=-/uploads")
+        engine.cli("run", *OF_SHOP, *mounts, "busybox", "sh", "-c", "head -c 2000000 /dev/urandom >/db/rows")
         engine.cli("run", "-d", "--init", "-v", "db:/db", "busybox", "sleep", "1000")
         engine.cli("snapshot", "export", "--project", "shop", "-o", str(tmp_path / "shop.tar"))
     with tarfile.open(tmp_path / "shop.tar") as archive:
         assert archive.getmember("volumes/db/rows").size == 2_000_000
+        assert {"volumes/uploads", "volumes/keys"} <= set(archive.getnames())
