@@ -1,8 +1,8 @@
 """Reads the update history that versions up to 0.6 kept for each project or container.
 
-Those versions called each update a deployment, and recorded it in a stream `deployment:SCOPE`. Only two facts are still
-read: which data snapshots were taken, and whether a rollback was in progress. When a later version first starts, it
-converts both and ends the stream (operations/upgrade/legacy.py).
+Those versions called each update a deployment, and recorded it in a stream `deployment:SCOPE`. Only three facts are
+still read: which data snapshots were taken, which images were rolled back, and whether a rollback was in progress. When
+a later version first starts, it converts them and ends the stream (operations/upgrade/legacy.py).
 """
 
 from __future__ import annotations
@@ -97,6 +97,7 @@ class LegacyState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     Attributes:
         error: Why the rollback was aborted, or "".
+        rolled_back: The containers whose images a finished rollback has replaced.
     """
 
     scope: str
@@ -105,6 +106,7 @@ class LegacyState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     rollback: LegacyRollback | None = None
     is_data_restored: bool = False
     error: str = ""
+    rolled_back: tuple[LegacyMember, ...] = ()
 
 
 def initial(key: str) -> LegacyState:
@@ -123,7 +125,11 @@ def evolve(state: LegacyState, event: Event) -> LegacyState:
             return replace(state, error=event.error)
         case Event(NAME="deployment.data_rolled_back") if state.exists:
             return replace(state, is_data_restored=True)
-        case Event(NAME="deployment.rolled_back" | "deployment.rollback_failed"):
+        case Event(NAME="deployment.rolled_back") if state.rollback is not None:
+            wanted = {member.role: member.images[:1] for member in state.rollback.wanted}
+            replaced = (member for member in state.rollback.former if member.images[:1] != wanted.get(member.role))
+            return replace(state, rollback=None, rolled_back=(*state.rolled_back, *replaced))
+        case Event(NAME="deployment.rollback_failed"):
             return replace(state, rollback=None)
     return state
 

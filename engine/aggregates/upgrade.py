@@ -234,6 +234,10 @@ class NoteImages(UpgradeCommand, frozen=True, kw_only=True):
     images: tuple[ImageID, ...]
 
 
+class HoldVersions(UpgradeCommand, frozen=True, kw_only=True):
+    versions: tuple[Version, ...]
+
+
 class DropUpgrade(UpgradeCommand, frozen=True, kw_only=True):
     number: int
     reason: str
@@ -348,6 +352,13 @@ class ImagesNoted(Event, frozen=True, kw_only=True):
     images: tuple[ImageID, ...] = ()
 
 
+class VersionsHeld(Event, frozen=True, kw_only=True):
+    """`docker upgrade` is to skip the images that version 0.6 of the engine has rolled back."""
+
+    NAME: ClassVar[str] = "upgrade.versions_held"
+    versions: tuple[Version, ...] = ()
+
+
 class UpgradeDropped(Event, frozen=True, kw_only=True):
     """An upgrade can no longer be rolled back.
 
@@ -378,6 +389,7 @@ UpgradeEvent = (
     | OutcomeReported
     | BreakageChanged
     | ImagesNoted
+    | VersionsHeld
     | UpgradeDropped
     | ProjectForgotten
 )
@@ -393,6 +405,7 @@ UpgradeCommands = (
     | ReportOutcome
     | SetBreakage
     | NoteImages
+    | HoldVersions
     | DropUpgrade
     | ForgetProject
 )
@@ -428,6 +441,7 @@ TRANSITIONS: dict[tuple[UpgradeStatus, type[Event]], tuple[UpgradeStatus, str]] 
     (S.COMPENSATING, RollbackFailed): (S.IDLE, "upgrade workflow"),
     **{(status, OutcomeReported): (S.IDLE, "user or upgrade workflow") for status in (S.ABSENT, S.IDLE)},
     **{(status, ImagesNoted): (S.IDLE, "user") for status in (S.ABSENT, S.IDLE)},
+    (S.ABSENT, VersionsHeld): (S.IDLE, "upgrade workflow"),
     (S.IDLE, BreakageChanged): (S.IDLE, "upgrade workflow"),
     (S.IDLE, UpgradeDropped): (S.IDLE, "user or upgrade workflow"),
     (S.IDLE, ProjectForgotten): (S.ABSENT, "user or upgrade workflow"),
@@ -522,6 +536,8 @@ def evolve(state: UpgradeState, event: UpgradeEvent) -> UpgradeState:
             return replace(state, breakage=event.breakage)
         case ImagesNoted():
             return replace(state, noted=event)
+        case VersionsHeld():
+            return replace(state, held_versions=event.versions[-HELD_VERSIONS_MAX:])
         case UpgradeDropped():
             return replace(state, kept=tuple(upgrade for upgrade in state.kept if upgrade.number != event.number))
         case ProjectForgotten():
@@ -604,6 +620,8 @@ def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ..
         case NoteImages():
             noted = ImagesNoted(tags=command.tags, images=command.images)
             return () if noted == state.noted else (noted,)
+        case HoldVersions():
+            return (VersionsHeld(versions=command.versions),) if state.status is S.ABSENT else ()
         case DropUpgrade():
             return (UpgradeDropped(number=command.number, reason=command.reason),)
         case ForgetProject():

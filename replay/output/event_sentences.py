@@ -323,6 +323,8 @@ def _own_sentence(event: Event) -> str:
             return f"is broken: {breakage.cause}" if breakage else "is no longer broken"
         case upgrade.ImagesNoted():
             return f"docker upgrade noted its tags ({len(event.tags)}) and images ({len(event.images)})"
+        case upgrade.VersionsHeld():
+            return f"docker upgrade goes on skipping the images that were rolled back ({len(event.versions)})"
         case upgrade.UpgradeDropped():
             return f"upgrade {event.number} can no longer be taken back: {event.reason}"
         case upgrade.ProjectForgotten():

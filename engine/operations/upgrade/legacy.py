@@ -13,15 +13,23 @@ from engine.aggregates.catalog import LEGACY_DEPLOYMENTS
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.legacy_deployments import EndDeployments, LegacyMember, LegacyState
 from engine.aggregates.snapshot import KeepSnapshot
-from engine.aggregates.upgrade import UPGRADE_ACTOR, AbortRollback, ReportDataRolledBack, RequestRollback, Rollback
-from engine.aggregates.values.upgrade import Baseline, Member
+from engine.aggregates.upgrade import (
+    UPGRADE_ACTOR,
+    AbortRollback,
+    HoldVersions,
+    ReportDataRolledBack,
+    RequestRollback,
+    Rollback,
+)
+from engine.aggregates.values.upgrade import Baseline, Member, Version
 from engine.eventlog.store import StateStore
 
 
 async def end_deployments(store: StateStore) -> None:
     """Convert the deployments that versions up to 0.6 have recorded. Raises DriverError.
 
-    Their snapshots become ordinary snapshots. A rollback that had begun is handed over to the rollback workflow.
+    Their snapshots become ordinary snapshots, and images that were rolled back stay held back. A
+    rollback that had begun is handed over to the rollback workflow.
     """
     for scope in store.log.live(LEGACY_DEPLOYMENTS):
         commands = _commands(store.log.state(LEGACY_DEPLOYMENTS, scope), store.clock.now_ns())
@@ -30,8 +38,15 @@ async def end_deployments(store: StateStore) -> None:
 
 def _commands(state: LegacyState, now_ns: int) -> Iterator[Command]:
     yield from (KeepSnapshot(reference=reference) for reference in dict.fromkeys(state.snapshots))
+    project = state.scope.removeprefix("project/")
+    held = tuple(
+        Version(service=member.service, settings="", images={"": image_id})
+        for member in state.rolled_back
+        for image_id in member.images[:1]
+    )
+    if held and project != state.scope:
+        yield HoldVersions(project=project, versions=held)
     if (old := state.rollback) is not None:
-        project = state.scope.removeprefix("project/")
         rollback = Rollback(
             number=0,
             by=old.by,

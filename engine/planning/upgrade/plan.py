@@ -304,9 +304,13 @@ class UpgradePlan:
 
         A worker often has the image of its server, and runs the same migration on a database that it reaches by name.
         """
-        held = {
-            name for name in self._own_changes if any(map(self._version_of(name).is_same, self._state.held_versions))
-        }
+
+        def is_held(name: str) -> bool:
+            same = filter(self._version_of(name).is_same, self._state.held_versions)
+            # A version without settings is an image alone, which the service may have got since.
+            return any(version.settings or self._new_release(name) for version in same)
+
+        held = set(filter(is_held, self._own_changes))
         releases = set(map(self._new_release, held)) - {""}
         return {name for name in part if name in held or self._new_release(name) in releases}
 

@@ -84,6 +84,24 @@ def test_a_begun_rollback_ends_and_the_snapshots_become_ordinary_ones(
     tell(story, FILE)
 
 
+def test_an_image_that_was_rolled_back_stays_held_back(tell: Any) -> None:
+    file = {"app": Service(image="app")}
+
+    async def story(shop: Shop) -> None:
+        await shop.add_image("app", "good")
+        await shop.install(file)
+        old = member(shop)
+        new = old | {"images": [await shop.add_image("app", "bad")]}
+        rollback = {"to": 1, "wanted": [old], "former": [new]}
+        await record(shop, ("began", {}), ("rollback_requested", {"rollback": rollback}), ("rolled_back", {}))
+        await shop.restart_engine()
+        assert "was rolled back before" in (await shop.upgrade(changed(file, "app"))).message
+        await shop.add_image("app", "repaired")
+        assert "was updated" in (await shop.upgrade(file)).message
+
+    tell(story, {})
+
+
 def test_the_deployments_of_version_0_2_are_ignored() -> None:
     old = {"container_id": "a", "name": "web", "image_id": "i", "recipe": {"owner": "o", "box": b""}}
     stored = {
