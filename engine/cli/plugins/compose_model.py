@@ -13,7 +13,7 @@ _PLACE_OPTIONS = ("type", "o", "device")
 """The options that say where a local volume has its files."""
 
 
-def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, object]:
+def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, Any]:
     """Return what the engine needs to know of each service (`WantedService`)."""
     providers = {name for name, service in model["services"].items() if "provider" in service}
     built = _built_images(model)

@@ -124,6 +124,16 @@ def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Pa
         assert server.run("docker logs shop-job-1") == "hush\n"
 
 
+def test_the_placeholder_of_an_inactive_profile_does_not_prevent_a_backup(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service(), "tool": service(volumes=["/cache"], profiles=["tools"])})
+        with_tools = "docker compose --profile tools"
+        server.run(f"cd shop; {with_tools} up -d; docker backup; {with_tools} down -v")
+        server.run(server.run(f"mv shop lost; {RESTORE}").rpartition("Start it with: ")[2])
+        server.run("cd shop; docker backup")
+
+
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
     older = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]

@@ -173,9 +173,9 @@ def _empty_image(client: Client) -> str:
     return str(last["status"])
 
 
-def has_placeholders(client: Client, project: str) -> bool:
-    rows = containers_with(client, f"{COMPOSE}project={project}")
-    return any(row["Labels"].get(f"{COMPOSE}config-hash") == _PLACEHOLDER_HASH for row in rows)
+def services_with_placeholders(client: Client, project: str) -> set[str]:
+    labels = (row["Labels"] for row in containers_with(client, f"{COMPOSE}project={project}"))
+    return {found[f"{COMPOSE}service"] for found in labels if found.get(f"{COMPOSE}config-hash") == _PLACEHOLDER_HASH}
 
 
 def create_placeholder(

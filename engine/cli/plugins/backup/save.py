@@ -50,8 +50,8 @@ class Backup:
     def start(self, every_ns: int) -> Any:
         """Check what needs no snapshot, and return the engine's messages. The run lasts until they are closed."""
         self._files = find_files(self._compose, self._arguments)
-        if objects.has_placeholders(self._client, self.project):
-            raise CommandError("The project was restored, but not started yet. Start it first.")
+        if waiting := objects.services_with_placeholders(self._client, self.project) & self._model["services"].keys():
+            raise CommandError(f"{min(waiting)} was restored, but not started yet. Start the project first.")
         self._restic.check_access()
         overrides = compose_model.namespace_overrides(self._model, first_containers(self._client, self.project))
         self._services: Mapping[str, Any] = compose_model.services(
