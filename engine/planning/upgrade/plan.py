@@ -18,10 +18,12 @@ from engine.aggregates.values.container.compose import (
     CONFIG_HASH_LABEL,
     NETWORK_LABEL,
     PROJECT_LABEL,
+    depends_on,
     is_one_off,
     owning_project,
     service_name,
 )
+from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
@@ -125,6 +127,8 @@ class UpgradePlan:
         """Return why `compose up` would create, replace or remove containers of a service; "" if it would not."""
         wanted = self._wanted[name]
         containers = self._deployed.get(name, [])
+        if self._is_pruned_job(name):
+            return ""
         if not containers or not wanted.replicas:
             return "removed" if containers else "new" if wanted.replicas else ""
         image_id = self.images.id_of(wanted.image)
@@ -142,6 +146,11 @@ class UpgradePlan:
         if any(new is not None for _, _, new in self._switches(name)):  # Compose's hash lacks the names of volumes.
             return "new volume"
         return "" if len(containers) == wanted.replicas else f"{len(containers)} to {wanted.replicas} replicas"
+
+    def _is_pruned_job(self, name: str) -> bool:
+        """Return whether a service has no container, although a present one has waited for it to complete."""
+        needs = (depends_on(container.config.labels).get(name) for container in self.containers if container.run)
+        return name not in self._deployed and Need.COMPLETED in needs
 
     def _changes(self) -> dict[str, str]:
         own = {name: change for name, change in self._own_changes.items() if name in self.services}
@@ -310,7 +319,7 @@ class UpgradePlan:
             # A version without settings is an image alone, which the service may have got since.
             return any(version.settings or self._new_release(name) for version in same)
 
-        held = set(filter(is_held, self._own_changes))
+        held = set(filter(is_held, (*self._own_changes, *filter(self._is_pruned_job, part))))
         releases = set(map(self._new_release, held)) - {""}
         return {name for name in part if name in held or self._new_release(name) in releases}
 
@@ -382,6 +391,8 @@ class UpgradePlan:
         """Yield remarks about what the upgrade ignores, such as services that are not in the Compose file."""
         if unknown := [name for name in self.selected if self._wanted[name].replicas and not self._wanted[name].hash]:
             yield f"Only the images of {listed(unknown)} were compared, because Compose computes the settings at `up`."
+        if pruned := list(filter(self._is_pruned_job, self.selected)):
+            yield f"Not compared, because no container shows what they ran: the jobs {listed(pruned)}."
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
             yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
         yield from self._facts.mounts.unmatched_labels()
