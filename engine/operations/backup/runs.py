@@ -90,6 +90,7 @@ class Sources(msgspec.Struct, kw_only=True, rename="pascal"):
         read_only: The volumes and folders that the project mounts only read-only.
         system: System paths.
         unused: The project's volumes that no service mounts.
+        held_images: The ids of the images in the versions that `docker upgrade` has rolled back.
     """
 
     containers: list[str]
@@ -100,6 +101,7 @@ class Sources(msgspec.Struct, kw_only=True, rename="pascal"):
     files: dict[str, bool] = {}
     read_only: list[str] = []
     system: list[str] = []
+    held_images: list[str] = []
 
 
 @dataclasses.dataclass
@@ -287,7 +289,10 @@ class BackupRuns:
 
     async def _sources(self, inventory: Inventory, excluded: Sequence[str]) -> Sources:
         mounts = inventory.mounts
+        upgrades = self._store.views.upgrades.get(inventory.project)
+        held = upgrades.held_versions if upgrades else ()
         sources = Sources(
+            held_images=sorted({image_id for version in held for image_id in version.images.values()}),
             containers=[state.container_id for state in inventory.containers],
             data=[source.name for source in inventory.coverage.sources],
             unused=self.projects.unused_volumes(inventory),

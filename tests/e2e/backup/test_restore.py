@@ -134,6 +134,21 @@ def test_the_placeholder_of_an_inactive_profile_does_not_prevent_a_backup(tmp_pa
         server.run("cd shop; docker backup")
 
 
+def test_a_pruned_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path) -> None:
+    def release(program: str) -> None:
+        archive = image_of(busybox_layer(), Cmd=[program]).docker_archive("job:latest")
+        server.engine.request("POST", "/images/load?quiet=1", archive)
+
+    app = service(pull_policy="never", depends_on={"job": {"condition": "service_completed_successfully"}})
+    with running_server(tmp_path) as server:
+        release("true")
+        server.deploy("shop", {"app": app, "job": {"image": "job", "pull_policy": "never"}})
+        release("false")
+        server.run("restic init; cd shop; docker upgrade", 3)
+        report = server.run("cd shop; docker container prune -f; docker backup")
+        assert "Whole images: busybox.\n" in report and "its image job was rolled back" in report
+
+
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
     older = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]

@@ -53,14 +53,18 @@ def describe_container(client: Client, container_id: str, saved: Collection[str]
     )
 
 
-def describe_images(client: Client, containers: Sequence[Container], services: Mapping[str, Any]) -> list[Image]:
+def describe_images(
+    client: Client, containers: Sequence[Container], services: Mapping[str, Any], held: Collection[str]
+) -> list[Image]:
     """Describe the images that run, each with the names from which its containers were created.
 
     Of two images with one name, that of the newer container gets it. Images that services only mount or need for
-    their hooks, and those of services without a container, are taken by their present names.
+    their hooks, and those of services without a container, are taken by their present names. Such a service does not
+    get one of the images that were rolled back, whose ids are in `held`.
     """
     wanted = [name for service in services.values() for name in (*service["MountedImages"], *service["HookImages"])]
-    wanted += (services[name]["Image"] for name in _without_containers(containers, services))
+    of_absent = (services[name]["Image"] for name in _without_containers(containers, services))
+    wanted += (name for name in of_absent if id_of_image(client, name) not in held)
     ids = {name: id_of_image(client, name) for name in sorted(set(wanted))}
     for container in sorted(containers, key=lambda container: container.inspected["Created"]):
         ids[container.inspected["Config"]["Image"]] = container.image_id
@@ -94,14 +98,20 @@ def _familiar(repository: str) -> str:
 
 
 def differences(
-    containers: Sequence[Container], services: Mapping[str, Any], images: Mapping[str, str]
+    containers: Sequence[Container], services: Mapping[str, Any], images: Mapping[str, str], held: Collection[str]
 ) -> Iterator[str]:
     """Yield a sentence for each container that `compose up` would replace or create.
 
-    `images` has the id of each name, or "".
+    `images` has the id of each name, or "". `held` has the ids of the images that were rolled back.
     """
+    running = {container.inspected["Config"]["Image"] for container in containers}
     for name in _without_containers(containers, services):
-        if images[image := services[name]["Image"]]:
+        if (image := services[name]["Image"]) in running:
+            continue
+        if images[image] in held:
+            remedy = "Name its former version in the Compose file"
+            yield f"{name} had no container, and its image {image} was rolled back, so the backup lacks it. {remedy}."
+        elif images[image]:
             yield f"{name} had no container, so the backup has the image that was named {image} at that time."
         else:
             yield f"{name} had neither a container nor its image {image}. Pull or build that after a restore."

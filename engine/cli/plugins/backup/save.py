@@ -71,10 +71,10 @@ class Backup:
     def save(self, messages: Iterator[Mapping[str, Any]], data_root: str) -> str:
         """Store all parts, and return the id of the backup."""
         with tempfile.TemporaryFile() as singles:
-            layout, container_ids, snapshot = self._await_snapshot(messages, singles, data_root)
+            layout, sources, snapshot = self._await_snapshot(messages, singles, data_root)
             layout.name_inactive(self._compose.model_of_all_profiles(), self._services)
             digests = self._digests or write_archive(layout.singles, singles)
-            index = self._describe(layout, container_ids, digests)
+            index = self._describe(layout, sources, digests)
             self._announce(layout, index)
             # The images are first, because an upgrade may remove them.
             if whole := [image.image_id for image in index.images if not image.digest]:
@@ -97,8 +97,8 @@ class Backup:
 
     def _await_snapshot(
         self, messages: Iterator[Mapping[str, Any]], singles: IO[bytes], data_root: str
-    ) -> tuple[Layout, list[str], str]:
-        """Return the layout, the ids of the containers, and the name of the snapshot."""
+    ) -> tuple[Layout, Mapping[str, Any], str]:
+        """Return the layout, the engine's `Sources`, and the name of the snapshot."""
         for message in messages:
             if "Run" in message:
                 self.run_id = message["Run"]
@@ -112,14 +112,14 @@ class Backup:
                 self._digests = write_archive(layout.singles, singles)
                 self._client.json("POST", f"/backups/{self.project}/continue", {"run": self.run_id})
             elif "Snapshot" in message:
-                return layout, sources["Containers"], message["Snapshot"]
+                return layout, sources, message["Snapshot"]
         raise ConnectionLostError("The connection to the engine was lost.")
 
-    def _describe(self, layout: Layout, container_ids: list[str], digests: dict[str, str]) -> Index:
+    def _describe(self, layout: Layout, sources: Mapping[str, Any], digests: dict[str, str]) -> Index:
         """Return the index, which has no parts yet."""
         client = self._client
         saved = {*layout.data, *layout.trees}
-        containers = [objects.describe_container(client, container_id, saved) for container_id in container_ids]
+        containers = [objects.describe_container(client, container_id, saved) for container_id in sources["Containers"]]
         names = {service["Image"] for service in self._services.values()}
         present = {name: objects.id_of_image(client, name) for name in names}
         profiles = self._arguments.profile or os.environ.get("COMPOSE_PROFILES", "").split(",")
@@ -135,12 +135,12 @@ class Backup:
             data=layout.data,
             trees=[],
             files=digests,
-            images=objects.describe_images(client, containers, self._services),
+            images=objects.describe_images(client, containers, self._services, sources["HeldImages"]),
             containers=containers,
             networks=networks,
             fixed_subnets=objects.with_fixed_subnets(networks, containers),
             volumes=objects.describe_volumes(client, self._model, saved),
-            differences=list(objects.differences(containers, self._services, present)),
+            differences=list(objects.differences(containers, self._services, present, sources["HeldImages"])),
             unsaved=layout.unsaved,
         )
 
