@@ -52,12 +52,12 @@ def test_redis_keeps_its_keys_when_it_gets_a_log_as_the_guide_says(host: Systemd
 def test_the_advisory_brings_back_the_keys_of_an_emptied_redis(host: SystemdHost) -> None:
     steps = (DOCS / "reference/advisories.md").read_text().partition("The snapshot of that update has the keys")[2]
     show, stop, restore, start = re.findall(r"`(docker .+?)`", steps.partition("\n## ")[0])
-    labels = {"ishmael.snapshot": "/data", "ishmael.on-failed-update": "rollback-with-data"}
-    redis = {"labels": labels, "healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
+    redis = {"healthcheck": {"test": "redis-cli -e ping", "interval": "1s"}}
     redis_cli = f"{IN_ISHMAEL}; docker compose exec db redis-cli"
     write_project(host, command="redis-server --dir /data", **redis)
     host.out(f"{IN_ISHMAEL}; docker compose up --wait")
     host.out(f"{redis_cli} eval \"for key = 1, 1000 do redis.call('set', key, 1) end\" 0; {redis_cli} save")
+    host.out(f"{IN_ISHMAEL}; docker snapshot create --name deployment-1-20270101 ./data")  # as version 0.6 did
     write_project(host, command="redis-server --dir /data --appendonly yes", **redis)
     host.out(f"{IN_ISHMAEL}; docker compose up --wait")
     if host.out(f"{redis_cli} dbsize") != "0":

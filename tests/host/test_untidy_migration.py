@@ -132,7 +132,8 @@ def test_the_bridges_of_the_host_stay_and_those_of_docker_are_taken_over() -> No
         host.install(package(1))
         lost = re.findall(r"bridge (\S+) is created again, without its (.*):", host.out("ishmaeld migrate --force"))
         assert lost == [("br-mail", "interface tap0"), ("docker0", "route to 10.44.0.0/24")]
-        assert host.out("docker network rm vms mail >/dev/null; cd /sys/class/net; echo br-*") == "br-lan br-vms"
+        links = host.out("docker network rm vms mail >/dev/null; ip -brief link")
+        assert re.findall(r"^br-\w+", links, re.MULTILINE) == ["br-lan", "br-vms"]
 
 
 def test_a_running_job_is_named_and_a_container_that_is_removed_after_its_stop_is_not_awaited() -> None:
