@@ -32,6 +32,16 @@ class NotFoundError(CommandError):
     """The engine has answered with 404."""
 
 
+class ForbiddenError(CommandError):
+    """The engine has answered with 403."""
+
+
+_ERROR_TYPES: dict[int, type[CommandError]] = {
+    HTTPStatus.NOT_FOUND: NotFoundError,
+    HTTPStatus.FORBIDDEN: ForbiddenError,
+}
+
+
 class ConnectionLostError(CommandError):
     """The engine cannot be reached, or has gone during the request."""
 
@@ -102,8 +112,7 @@ class Client:
                 connection.request(method, target, body, headers or {})
             response = connection.getresponse()
             if response.status >= HTTPStatus.BAD_REQUEST:
-                error_type = NotFoundError if response.status == HTTPStatus.NOT_FOUND else CommandError
-                raise error_type(self._error_of(response, path))
+                raise _ERROR_TYPES.get(response.status, CommandError)(self._error_of(response, path))
             yield response
 
     def _error_of(self, response: http.client.HTTPResponse, path: str) -> str:

@@ -23,7 +23,7 @@ from engine.cli.plugins.backup.plan import RestorePlan, identity_of
 from engine.cli.plugins.backup.restic import Part, Restic
 from engine.cli.plugins.backup.single_files import CHUNK_BYTES
 from engine.cli.plugins.backup.unpack import opened_folder, unpack_files, unpack_tree
-from engine.cli.plugins.client import Client, CommandError
+from engine.cli.plugins.client import Client, CommandError, ForbiddenError
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
 from engine.lib.files import is_directory
@@ -134,13 +134,11 @@ class Restore:
         settings = {**self._index.networks[name], "Name": name}
         try:
             self._client.post_json("/networks/create", settings)
-        except CommandError as error:
-            if "Pool overlaps" not in str(error):
-                raise
+        except ForbiddenError as error:  # Docker's status for a subnet that overlaps another
             problem = f"Another network has the subnet of the network {name}"
             if name in self._index.fixed_subnets:
                 remedy = f"Remove that network, or create {name} yourself, and run this command again"
-                raise CommandError(f"{problem}, whose addresses are fixed. {remedy}.") from error
+                raise CommandError(f"{problem}, whose addresses are fixed. {remedy}.\n{error}") from error
             self._client.post_json("/networks/create", settings | {"IPAM": None})
             print_warnings([f"{problem}, so it gets a new one. Check settings that name it, such as trusted proxies."])
 
