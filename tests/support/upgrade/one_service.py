@@ -44,6 +44,7 @@ def upgrading(engine: Daemon, name: str) -> Iterator[dict[str, str]]:
     request = {
         "Services": {name: {"Hash": "new", "Image": engine.json(f"/containers/{name}/json")["Image"]}},
         "Retry": True,
+        "Only": [name],
     }
     with closing(UnixConnection(str(engine.socket))) as connection:
         connection.request("POST", f"/upgrades/{name}/run", json.dumps(request), {"Content-Type": "application/json"})
