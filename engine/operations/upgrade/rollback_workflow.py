@@ -118,7 +118,9 @@ class RollbackWorkflow:
             restore = store.views.snapshots.find(reference) if is_kept else store.log.state(SNAPSHOT, reference)
             if error_text := restore.error:
                 raise Rejected(Reason.SYSTEM, f"the restore of {data.name} has failed: {error_text}")
-        restart = () if state.data_restored_at else steps.to_restart(rollback, store.views)
+        # A stop that the upgrade has begun must end first, or the container would count as running and not be started.
+        restart = {found.container_id for found in self._observer.containers(state.project) if found.stop is not None}
+        restart.update(() if state.data_restored_at else steps.to_restart(rollback, store.views))
         take_down = partial(self._take_down, state, rollback, rollback.wanted, rollback.former, restart)
 
         def report() -> list[ReportDataRolledBack]:

@@ -283,6 +283,18 @@ def test_a_rollback_starts_in_order_and_runs_neither_a_finished_job_nor_a_stoppe
     tell(story, file)
 
 
+def test_a_rollback_starts_a_container_whose_stop_has_outlasted_the_engine(tell: Any) -> None:
+    file = {"app": Service(restart="no", behaviour=Behaviour(linger_s=25))}
+
+    async def story(shop: Shop) -> None:
+        async with shop.upgrading(changed(file, "app"), "stopping") as result:
+            await trio.sleep(1)
+            await shop.restart_engine()
+        assert result.exit_code == 3 and shop.state("app").alive, result.output
+
+    tell(story, file, default_stop_timeout_s=60)
+
+
 def test_a_shutdown_leaves_a_rollback_to_the_next_engine(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         before = await shop.ps()
