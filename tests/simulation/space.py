@@ -36,16 +36,24 @@ def leave_free(machine: Machine, free_bytes: int) -> None:
 
 
 def wrong_collections(events: Iterable[Recorded]) -> Iterator[str]:
-    """The engine deletes only pulled images without a user's name, a container or a recent use, and no other object."""
+    """The engine deletes only pulled images without a user's name, a container or a recent use, and no other object.
+
+    An image that a rebuild has replaced is build cache until it is tagged, so it may go at once unless it is in use.
+    """
     used_at: dict[str, int] = {}
     local: set[str] = set()
+    replaced: set[str] = set()
     own_tags: dict[str, str] = {}
     containers: dict[str, str] = {}
     for recorded in events:
         key, is_freeing = recorded.key, recorded.cause.actor == "reactor:disk"
         if is_freeing and recorded.kind not in ("disk", "image", "image_name", "manifest", "build_cache"):
             yield f"position {recorded.position}: {recorded.stream} is changed to free space"
+        if isinstance(recorded.event, image.ImageAdded | image.ImageTagged):
+            replaced.discard(key)
         match recorded.event:
+            case image.ImageReplaced():
+                replaced.add(key)
             case image.ImageAdded(origin=origin):
                 used_at[key] = recorded.time_ns
                 local = local - {key} if origin == "pull" else local | {key}
@@ -60,9 +68,9 @@ def wrong_collections(events: Iterable[Recorded]) -> Iterator[str]:
             case ContainerRemoved():
                 used_at[containers.pop(key)] = recorded.time_ns
             case image.ImageRemoveRequested() if is_freeing:
-                if key in {*local, *own_tags.values(), *containers.values()}:
+                if key in {*(local - replaced), *own_tags.values(), *containers.values()}:
                     yield f"position {recorded.position}: {key[:19]} is deleted, and was made, named or in use here"
-                if recorded.time_ns - used_at[key] < CONFIG.images_unused_for_ns:
+                if key not in replaced and recorded.time_ns - used_at[key] < CONFIG.images_unused_for_ns:
                     yield f"position {recorded.position}: {key[:19]} is deleted right after its use"
 
 
