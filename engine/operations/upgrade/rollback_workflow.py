@@ -119,7 +119,8 @@ class RollbackWorkflow:
             if error_text := restore.error:
                 raise Rejected(Reason.SYSTEM, f"the restore of {data.name} has failed: {error_text}")
         # A stop that the upgrade has begun must end first, or the container would count as running and not be started.
-        restart = {found.container_id for found in self._observer.containers(state.project) if found.stop is not None}
+        present = self._observer.containers(state.project)
+        restart: set[str] = {container.container_id for container in present if container.stop is not None}
         restart.update(() if state.data_restored_at else steps.to_restart(rollback, store.views))
         take_down = partial(self._take_down, state, rollback, rollback.wanted, rollback.former, restart)
 
