@@ -7,6 +7,7 @@ import io
 import os
 import random
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from hypothesis import strategies as st
@@ -33,6 +34,16 @@ IGNORE_PATTERNS = (
     "Dockerfile",
     "/empty/",
 )
+
+
+def is_a_file_sent_empty(patterns: Sequence[str]) -> bool:
+    """Whether buildx lists `d/e/a.txt` under these IGNORE_PATTERNS, and then sends none of its content.
+
+    That happens if the exception for the file stands between two patterns for its folder. The client's listing
+    overlooks the second of them, but its reader does not (fsutil's filter.go).
+    """
+    folder = {"d/e", "d/*"}
+    return len(patterns) == 3 and patterns[1] == "!d/e/a.txt" and {patterns[0], patterns[2]} <= folder
 
 
 def _damaged_archives() -> dict[str, bytes]:

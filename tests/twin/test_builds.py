@@ -118,6 +118,9 @@ class BuildMachine(TwinMachine):
     )
     def ignore(self, patterns: Sequence[str], options: Sequence[str]) -> None:
         self._write(".dockerignore", "\n".join(patterns))
+        if dockerfiles.is_a_file_sent_empty(patterns):
+            # dockerd would use its copy from an earlier build. Without one, both must get the empty file.
+            self.twins.both(lambda daemon: daemon.post("/build/prune?all=1"))
         self._build(*options)
 
     @step(options=st.lists(st.sampled_from(PUSH_OPTIONS), max_size=2, unique=True))
@@ -224,6 +227,17 @@ def test_a_step_added_after_a_linked_copy_is_the_only_one_that_runs(machine: Bui
     for added in ([], ["RUN touch /file"]):
         for below in ("RUN touch /one", "RUN touch /two"):
             machine.write_dockerfile([], "first", [below, link, *added])
+
+
+@trial
+def test_a_file_that_the_client_lists_but_does_not_send_is_empty_on_both(machine: BuildMachine) -> None:
+    if machine.twins.peer_version < CURRENT_VERSION:
+        pytest.skip("these Dockerfiles need a current dockerd on PATH")
+    machine.write_dockerfile([], "first", ["COPY d/e/a.txt /out/"])
+    machine.ignore(["d/*", "!d/e/a.txt", "d/*"], ())
+    assert machine.twins.ishmael.cli("run", "--rm", "built", "cat", "/out/a.txt").stdout == ""
+    machine.ignore([], ())
+    assert machine.twins.ishmael.cli("run", "--rm", "built", "cat", "/out/a.txt").stdout == "d/e/a.txt\n"
 
 
 @trial
