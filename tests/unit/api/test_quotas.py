@@ -23,7 +23,7 @@ from engine.api.http.listener import serve_api
 from engine.api.http.request import EngineRequest, request
 from engine.builder.session.sessions import Sessions
 from engine.lib.concurrency.quotas import Limits, Quotas, host_of
-from engine.lib.rpc.http2 import Connection
+from engine.lib.rpc.http2 import Connection, Stream
 from tests.unit.api.harness import small_app, store
 
 PING = b"GET /_ping HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -247,12 +247,14 @@ async def test_a_descriptor_that_is_slow_to_close_does_not_block_the_ssh_agent_o
 ) -> None:
     """The socket of this test accepts descriptors, as all sockets do before Linux 6.16."""
 
-    async def never_answer(_stream: object) -> None:
-        await trio.sleep_forever()
+    async def read_to_the_end(stream: Stream) -> None:
+        while await stream.receive():
+            pass
+        stream.reset()
 
     sessions = Sessions(*(cast(Any, None) for _ in range(4)))
     engine_end, client_end = trio.testing.memory_stream_pair()
-    await nursery.start(Connection(client_end, never_answer).run)
+    await nursery.start(Connection(client_end, read_to_the_end).run)
     nursery.start_soon(sessions.serve, "id", "", [], engine_end)
     path = str(tmp_path / "agent")
     listener = trio.socket.from_stdlib_socket(socket.create_server(path, family=socket.AF_UNIX))
