@@ -119,7 +119,8 @@ def parse_run_line(text: str) -> RunLine | None:
     text = re.sub(r"\\[ \t]*\n|`#[^`]*`", " ", text)
     text = re.sub(r"\$\(id -[ug][^)]*\)|`id -[ug]`", "1000", text)
     text = re.sub(r"\$\(pwd\)|`pwd`", "$PWD", text)
-    text = re.sub(r"\$\([^)]*\)|<[\w -]+>", "value", text)
+    # Each placeholder gets its own value. Otherwise two paths would share a volume, and chance decides which fills it.
+    text = re.sub(r"\$\([^)]*\)|<[\w -]+>", lambda placeholder: f"value{placeholder.start()}", text)
     try:
         words = shlex.split(text, comments=True)
     except ValueError:

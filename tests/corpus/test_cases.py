@@ -43,6 +43,12 @@ def test_a_guide_has_compose_files_and_run_lines(tmp_path: Path) -> None:
     assert parse_run_line(run.text) == (options, "nginx", ["-g", "daemon off;"])
 
 
+def test_two_placeholders_do_not_become_the_same_volume() -> None:
+    line = parse_run_line("-v <path to data>:/config -v <path to data>:/data nginx")
+    assert line is not None
+    assert len({value.partition(":")[0] for _, value in line.options}) == 2
+
+
 def test_a_file_that_aliases_make_huge_is_ignored() -> None:
     levels = "".join(f"x-{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40))
     assert parse_compose(f"x-0: &a0 []\n{levels}services: {{web: {{image: a}}}}") is None
