@@ -28,6 +28,7 @@ from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Machine
 from tests.support.containers import RuntimeFixture, cgroups_of, runtime_fixture
+from tests.support.servers.recording_runc import IS_DEFAULT_RUNTIME
 
 
 class Place(Protocol):
@@ -185,7 +186,8 @@ async def test_an_exit_and_its_cgroup_are_kept_until_the_exit_is_forgotten(place
     await place.runtime.start(launch)
     exit_ = await exit_of(place.runtime, launch)
     assert (await place.runtime.list()).exits == (exit_,)
-    assert place.has_group(launch.container_id)
+    if not (isinstance(place, Native) and IS_DEFAULT_RUNTIME):  # `runc delete` removes the cgroup soon after the exit.
+        assert place.has_group(launch.container_id)
     for _ in range(2):
         await place.runtime.forget(launch.container_id, launch.run)
     await gone(place, launch)
