@@ -38,6 +38,7 @@ class BackupWorker(UpgradeWorker):
             ending, self._outcome.error = Ending.ADVISED, done.stderr
             for service, label in reversed(ADVICE.findall(done.stderr)):
                 self._model["services"][service].setdefault("labels", {})["ishmael.snapshot"] = label
+            self._write_compose_file()
             self._run("compose", "up", "--detach")
             done = self._run("backup")
         assert not done.returncode and "WARNING" not in done.stderr, done.stdout + done.stderr

@@ -67,6 +67,7 @@ class UpgradeWorker(Worker):
         self._provide(taming.tame_project(self._model))
         for service in self._model["services"].values():
             service["pull_policy"] = "never"
+        self._write_compose_file()
         if self._run("compose", "up", "--detach").returncode:
             return
         try:
@@ -75,9 +76,11 @@ class UpgradeWorker(Worker):
             self._outcome.seen["ending"], self._outcome.error = Ending.FAILED, str(error)
         self._daemon.request("DELETE", f"/upgrades/{case.name}")
 
-    def _run(self, command: str, *words: str) -> Any:
+    def _write_compose_file(self) -> None:
         FOLDER.mkdir(parents=True, exist_ok=True)
         (FOLDER / "compose.yaml").write_text(json.dumps(self._model))
+
+    def _run(self, command: str, *words: str) -> Any:
         return self._client("docker", command, "--file", str(FOLDER / "compose.yaml"), *words)
 
     def _exercise(self, name: str) -> Ending:
@@ -103,6 +106,9 @@ class UpgradeWorker(Worker):
                 )
                 for service, label in reversed(ADVICE.findall(done.stdout)):  # The first label saves what can be saved.
                     self._model["services"][service].setdefault("labels", {})["ishmael.snapshot"] = label
+                assert {folder: describe_tree(folder) for folder in folders} == data, done.stdout
+                self._write_compose_file()  # A service may have a bind of its folder.
+                data = {folder: describe_tree(folder) for folder in folders}
                 done = self._run("upgrade", "--timeout=4s")
             assert done.returncode == 3, done.stdout + done.stderr[-500:]
             left_out = re.findall(r"(\S+) \(by its label\)", done.stdout)
