@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -12,7 +13,7 @@ from tests.support.commands.wiki_guides import BAD, GOOD, as_script, install_cli
 from tests.support.engine import running_engine
 from tests.support.guides import Guide
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import running_registry
+from tests.support.servers.registry import running_registry, tool
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -25,7 +26,8 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
 
         def run_timer(options: str = "") -> str:
             script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
-            environment = engine.environment | {"OPTIONS": options}
+            path = f"{Path(tool('docker')).parent}:{os.environ['PATH']}"
+            environment = engine.environment | {"OPTIONS": options, "PATH": path}
             return subprocess.check_output(["bash", "-ec", f"{script} 2>&1"], env=environment, text=True)
 
         replace = {"registry.example.com": registry.address, "/srv/wiki": folder}
