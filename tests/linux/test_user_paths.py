@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from engine.aggregates.values.volume.resolved_path import Symlink
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.runtime.connection import SupervisorError
 from engine.drivers.linux.runtime.start_errors import start_error
@@ -99,3 +100,22 @@ def test_a_start_is_tried_again_if_a_share_fails_in_the_runtime(number: int, is_
 async def test_a_nonexistent_path_is_reported_as_missing_without_an_error(tmp_path: Path, name: str) -> None:
     (tmp_path / "loop").symlink_to("loop")
     assert not await exists(f"{tmp_path}/{name}")
+
+
+async def test_a_resolved_path_names_each_link_and_where_it_leads(tmp_path: Path) -> None:
+    (tmp_path / "disk/data").mkdir(parents=True)
+    for name, target in {"first": "second", "second": "alias/../disk/data", "alias": tmp_path / "disk"}.items():
+        (tmp_path / name).symlink_to(target)
+    resolved = await user_paths.resolve(f"{tmp_path}/first/missing/file")
+    assert resolved.real_path == f"{tmp_path}/disk/data/missing/file"
+    links = [("first", "second"), ("second", "disk/data"), ("alias", "disk")]
+    assert resolved.links == tuple(Symlink(f"{tmp_path}/{link}", f"{tmp_path}/{target}") for link, target in links)
+
+
+async def test_hostile_links_are_resolved_within_bounds(tmp_path: Path) -> None:
+    for name, target in {"loop": "loop", "magic": "/proc/self/cwd", "bytes": os.fsdecode(b"\xff")}.items():
+        (tmp_path / name).symlink_to(target)
+    assert len((await user_paths.resolve(f"{tmp_path}/loop")).links) == 41
+    assert (await user_paths.resolve(f"{tmp_path}/magic")).real_path == "/proc/self/cwd"
+    with pytest.raises(DriverError, match="not UTF-8"):
+        await user_paths.resolve(f"{tmp_path}/bytes")

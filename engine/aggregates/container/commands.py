@@ -26,6 +26,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
 from engine.aggregates.values.network.egress import Attempt
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 
 
 class ContainerCommand(Command, frozen=True, kw_only=True):
@@ -192,6 +193,7 @@ class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
     slow_phases: Mapping[str, int] = {}
     shared_network: SharedNetwork | None = None
     name_servers: NameServers | None = None
+    resolved_binds: Mapping[str, ResolvedPath] = {}
 
 
 class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):

@@ -29,6 +29,7 @@ from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.network.egress import Attempt
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 
 
 class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -53,6 +54,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     was_interrupted: bool = False
     track_record: TrackRecord = TrackRecord()
     is_superseded: bool = False
+    resolved_binds: Mapping[str, ResolvedPath] = {}
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):
@@ -150,6 +152,8 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
             host's namespace.
         name_servers: The DNS servers that the container got from the host's configuration. None if it has its own
             servers, shares another container's network, or has no external network. Also None in older logs.
+        resolved_binds: Where the source of each bind mount has led. Empty in older logs, and if the engine has crashed
+            during the start.
     """
 
     NAME: ClassVar[str] = "container.started"
@@ -162,6 +166,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     slow_phases: Mapping[str, int] = {}
     shared_network: SharedNetwork | None = None
     name_servers: NameServers | None = None
+    resolved_binds: Mapping[str, ResolvedPath] = {}
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):

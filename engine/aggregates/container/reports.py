@@ -75,6 +75,7 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     slow_phases=command.slow_phases,
                     shared_network=command.shared_network,
                     name_servers=command.name_servers,
+                    resolved_binds=command.resolved_binds,
                 ),
             )
         case c.ReportStartFailed():

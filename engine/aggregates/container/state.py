@@ -26,6 +26,7 @@ from engine.aggregates.values.network.egress import Attempt, merged, with_egress
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.protection import is_protected
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.aggregates.values.volume.secrets import joined_mounts
 
 HEALTH_LOG_LENGTH = 5
@@ -160,6 +161,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """When the latest run lost its `shared_network`, or 0."""
     name_servers: NameServers | None = None
     """What the latest run has got from the host, if that is known."""
+    resolved_binds: Mapping[str, ResolvedPath] = {}
+    """Where the source of each bind mount has led at the last start for which that is known."""
     health: Health = Health()
     health_since: int = 0
     """The time of the start, or of the last change of the health status."""
@@ -478,6 +481,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         checkpoints=earlier.checkpoints,
         was_interrupted=was_interrupted,
         track_record=earlier.track_record,
+        resolved_binds=earlier.resolved_binds,
     )
 
 
@@ -606,6 +610,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         port_endpoint=event.port_endpoint,
         shared_network=event.shared_network,
         name_servers=event.name_servers,
+        resolved_binds=event.resolved_binds or state.resolved_binds,
         network_lost_at=0,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING, log=state.health.log) if probed else Health(),

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 
 
 class Fill(NamedTuple):
@@ -100,6 +101,14 @@ class HostPaths(Protocol):
 
         Raises:
             DriverError: INVALID if it does not exist.
+        """
+        ...
+
+    async def resolve(self, path: str) -> ResolvedPath:
+        """Follow the symbolic links in an absolute path, which need not exist.
+
+        Raises:
+            DriverError: A file system on the way does not answer, or a link leads to a name that is not UTF-8.
         """
         ...
 

@@ -360,7 +360,8 @@ def _mount(point: MountPoint, traits: HostTraits) -> dict[str, Any]:
         "type": "bind",
         "source": point.source,
         "options": options,
-        # Extensions for the native runtime: it resolves subpaths safely and mounts the layers of images.
+        # Extensions for the native runtime: it resolves paths safely and mounts the layers of images.
+        **({} if point.follow_links else {"follow_links": False}),
         **({"subpath": point.subpath} if point.subpath else {}),
         **({"lowers": list(point.lowers)} if point.lowers else {}),
     }

@@ -104,6 +104,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         is_superseded=state.is_superseded,
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
+        resolved_binds=state.resolved_binds,
         was_interrupted=state.was_interrupted or not is_stopped(state),
         track_record=state.track_record.relieved(removed_at) if state.alive else state.track_record,
     )

@@ -16,6 +16,7 @@ import logging
 import os
 import shlex
 import socket
+from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -32,6 +33,7 @@ from engine.aggregates.values.container.dependencies import SharedNetwork
 from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.sysctls import NETWORK_SYSCTL, dotted
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
 from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.runtime import Launch, LogSpec, Runtime, Stdio
@@ -67,6 +69,7 @@ class _Launched(NamedTuple):
     pid: int
     shared_network: SharedNetwork | None
     name_servers: NameServers | None
+    resolved_binds: Mapping[str, ResolvedPath]
 
 
 class StartHandler:
@@ -119,7 +122,11 @@ class StartHandler:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
             outcome = self._failure_reports(state, describe_unexpected(error), 0)
         else:
-            report = replace(self._start_report(state, launched.pid), name_servers=launched.name_servers)
+            report = replace(
+                self._start_report(state, launched.pid),
+                name_servers=launched.name_servers,
+                resolved_binds=launched.resolved_binds,
+            )
             outcome = (replace(report, slow_phases=timer.slow_phases(), shared_network=launched.shared_network),)
         await self._store.report_with_retry(NAME, correlation, *outcome)
 
@@ -224,7 +231,7 @@ class StartHandler:
                 await connect()
             name_servers = await self._network.names.name_servers(state, endpoints)
             files = await self._network.etc.write(state, endpoints, name_servers)
-            spec = await self._processes.of_container(state, rootfs, mounts, files, sandboxing)
+            spec = await self._processes.of_container(state, rootfs, mounts.points, files, sandboxing)
             launch = Launch(
                 container_id=state.container_id,
                 run=state.run,
@@ -241,7 +248,7 @@ class StartHandler:
             )
             async with self._log_plugins.piped(state, launch.log) as log:
                 pid = await self._runtime.start(replace(launch, log=log), connect if can_start_early else None)
-            return _Launched(pid, shared_network, name_servers)
+            return _Launched(pid, shared_network, name_servers, mounts.resolved_binds)
         finally:
             # From here on, only the process holds the namespace.
             if sandboxing.netns_fd >= 0:

@@ -13,6 +13,7 @@ import trio
 from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, KeptID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.drivers.interfaces.kept import KeptUsage
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.runtime import RootFilesystem
@@ -318,6 +319,10 @@ class SimulatedProcessTable(Part):
 
 
 class SimulatedHostPaths(Part):
+    async def resolve(self, path: str) -> ResolvedPath:
+        """A simulated host has no links."""
+        return ResolvedPath(path)
+
     async def unresponsive(self, paths: object, timeout_s: float) -> list[str]:
         return []
 

@@ -20,13 +20,13 @@ def service_labels(name: str, config_hash: str = "") -> dict[str, str]:
     return {f"com.docker.compose.{key}": value for key, value in labels.items()}
 
 
-def _label_options(name: str) -> list[str]:
+def label_options(name: str) -> list[str]:
     return [f"--label={key}={value}" for key, value in service_labels(name).items()]
 
 
 def up(engine: Daemon, name: str, *arguments: str) -> None:
     """Run the container `name` as a project of that name, with arguments of `docker run`."""
-    engine.cli("run", "--detach", f"--name={name}", *_label_options(name), *arguments)
+    engine.cli("run", "--detach", f"--name={name}", *label_options(name), *arguments)
 
 
 def upgrade(engine: Daemon, name: str, *arguments: str) -> None:
@@ -34,7 +34,7 @@ def upgrade(engine: Daemon, name: str, *arguments: str) -> None:
     with upgrading(engine, name) as headers, tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps({"HttpHeaders": headers}))
         engine.cli("--config", folder, "rm", name)
-        engine.cli("--config", folder, "run", "--detach", f"--name={name}", *_label_options(name), *arguments)
+        engine.cli("--config", folder, "run", "--detach", f"--name={name}", *label_options(name), *arguments)
         assert end_up(engine, name, headers, 0)["ExitCode"] == 0
 
 

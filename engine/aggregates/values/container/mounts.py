@@ -39,6 +39,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         options: The options of a tmpfs (`size=64m`, `mode=1777`).
         layers: The layers of an image, lowest first.
         lowers: The paths of these layers, topmost first. Set at the start, and never stored.
+        follow_links: False if the mount must fail when `source` contains a link. Set at the start, and never stored.
     """
 
     type: str
@@ -61,6 +62,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     image_id: ImageID = ImageID("")
     layers: tuple[ChainID, ...] = ()
     lowers: tuple[str, ...] = ()
+    follow_links: bool = True
     volume_labels: Mapping[str, str] | None = None
     volume_options: Mapping[str, str] | None = None
     from_spec: bool = False

@@ -17,9 +17,11 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
+import msgspec
 import trio
 
 from engine.aggregates.values.volume.folders import Folder, is_within, overlap
+from engine.aggregates.values.volume.resolved_path import ResolvedPath, Symlink
 from engine.drivers.linux import libc, mountinfo
 from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.errors import DriverError, ErrorKind
@@ -41,12 +43,26 @@ async def access(path: str, work: Callable[[], T]) -> T:
     Raises:
         DriverError: A file system on the way has not answered in time. The function may still run later.
     """
+    return await _at_end_of(_Walk(path), work)
+
+
+async def resolve(path: str) -> ResolvedPath:
+    """See `HostPaths.resolve`."""
+    walk = _Walk(path, stop_at="/proc")
+    resolved = await _at_end_of(walk, walk.result)
+    try:
+        msgspec.json.encode(resolved)
+    except UnicodeEncodeError as error:
+        raise DriverError("resolve", f"{path} leads to a name that is not UTF-8", kind=ErrorKind.INVALID) from error
+    return resolved
+
+
+async def _at_end_of(walk: _Walk, work: Callable[[], T]) -> T:
     with trio.move_on_after(TIMEOUT_S):
-        walk = _Walk(path)
         while True:
             if result := await _in_thread(walk.mount, lambda: (work(),) if walk.advance() else None):
                 return result[0]
-    raise _no_answer(path)
+    raise _no_answer(walk.path)
 
 
 async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
@@ -194,21 +210,30 @@ class _Subject(NamedTuple):
 class _Walk:
     """Resolves a path as the kernel does, and pauses wherever it enters another mount."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, *, stop_at: str = "") -> None:
+        self.path = path
         self.mount = "/"
+        self._stop_at = stop_at
         self._mounts: frozenset[str] = frozenset()
         self._resolved = "/"
         self._names = path.split("/")[::-1] if len(path) < _PATH_MAX else []
-        self._links = 0
+        self._links: list[str] = []
+        self._targets: dict[int, str] = {}
+        """Where each link has led, by its index in `_links`."""
+        self._unfinished: list[tuple[int, int]] = []
+        """For each link whose target is still being walked: its index, and how many names remain after its target."""
 
     def advance(self) -> bool:
         """Walk on within `mount`. Return True at the end of the path or at an error, False if `mount` has changed."""
         self._mounts = self._mounts or frozenset(mount_points())
-        while self._names and self._links <= _LINKS_MAX:
+        while self._names and len(self._links) <= _LINKS_MAX and self._resolved != self._stop_at:
             candidate = os.path.normpath(os.path.join(self._resolved, self._names.pop()))
+            while self._unfinished and self._unfinished[-1][1] == len(self._names):
+                self._targets[self._unfinished.pop()[0]] = candidate
             try:
                 self._resolved = candidate if candidate in self._mounts else self._follow(candidate)
             except (OSError, ValueError):
+                self._resolved = candidate
                 return True  # the caller's own call fails in the same way
             mount = self._resolved
             while mount != "/" and mount not in self._mounts:
@@ -218,6 +243,15 @@ class _Walk:
                 return False
         return True
 
+    def result(self) -> ResolvedPath:
+        """Return where the walk has ended. Names that it has not reached are appended, except `..`."""
+        if len(self.path) >= _PATH_MAX:
+            return ResolvedPath(self.path)
+        remaining = (name for name in reversed(self._names) if name not in ("", ".", ".."))
+        real_path = os.path.join(self._resolved, *remaining)
+        links = (Symlink(link, self._targets.get(index, real_path)) for index, link in enumerate(self._links))
+        return ResolvedPath(real_path, tuple(links))
+
     def _follow(self, candidate: str) -> str:
         """Return where the walk stands after a name. The target of a link is added to the names that remain."""
         try:
@@ -226,7 +260,8 @@ class _Walk:
             if error.errno != errno.EINVAL:
                 raise
             return candidate
-        self._links += 1
+        self._unfinished.append((len(self._links), len(self._names)))
+        self._links.append(candidate)
         self._names += target.split("/")[::-1]
         return "/" if target.startswith("/") else self._resolved
 

@@ -108,6 +108,8 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         "optional": mount.get("optional", False),
         "shifted": mount.get("shifted", False),
     }
+    if "follow_links" in mount:
+        entry["follow_links"] = mount["follow_links"]
     if "uidMappings" in mount:
         entry["id_map"] = {"uids": id_ranges(mount["uidMappings"]), "gids": id_ranges(mount["gidMappings"])}
     return entry

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.drivers.interfaces.volume import DockerUse
 from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import user_paths
@@ -29,6 +30,9 @@ class LinuxHostPaths:
 
     async def ensure(self, path: str, *, create: bool) -> None:
         await user_paths.access(path, partial(self._ensure, path, create=create))
+
+    async def resolve(self, path: str) -> ResolvedPath:
+        return await user_paths.resolve(path)
 
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
         return await user_paths.unresponsive_mounts(paths, timeout_s)

@@ -176,7 +176,7 @@ class LinuxSnapshotFiles:
 
     async def real_path(self, path: str) -> str:
         try:
-            return await user_paths.access(path, functools.partial(os.path.realpath, path))
+            return (await user_paths.resolve(path)).real_path
         except (ValueError, RecursionError):  # The kernel refuses a zero byte, and so long a chain of links, too.
             return path
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,17 +16,26 @@ from engine.aggregates.values.container.compose import SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import ChainID, ContainerID, VolumeName
 from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, RootFilesystems
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import Reason, Rejected
+from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.snapshot import sources_of
 from engine.planning.volume import mount_options
 from engine.reactors.container.output.log_spec import log_paths
 from engine.reactors.placements import CONTAINER_FOLDERS
 from engine.reactors.volume.mounts import VolumeMounts, wait_for_restored_volumes
+
+
+class PreparedMounts(NamedTuple):
+    """The mounts for a container's runtime, and where the source of each bind has led."""
+
+    points: tuple[MountPoint, ...]
+    resolved_binds: Mapping[str, ResolvedPath]
 
 
 class ContainerStorage:
@@ -87,14 +97,15 @@ class ContainerStorage:
             must_exist=state.has_durable_layer,
         )
 
-    async def prepare_mounts(self, state: ContainerState) -> tuple[MountPoint, ...]:
+    async def prepare_mounts(self, state: ContainerState) -> PreparedMounts:
         """Prepare every mount's source: mount volumes, and create missing bind sources.
 
         Raises:
             Rejected: A container of the same Compose service is running under Docker on one of the writable bind
-                sources. Two instances would damage the data.
+                sources. Two instances would damage the data. Or a container has redirected a bind source.
         """
         await self.mounts.wait_for_data(state)
+        resolved_binds = await self._resolve_binds(state)
         for point in state.mounts:
             if point.type == "volume":
                 await self.mounts.mount(VolumeName(point.name))
@@ -105,7 +116,22 @@ class ContainerStorage:
             elif point.layers:
                 await self.unpack_image(point.layers)
         await self._check_not_used_by_docker(state)
-        return self.sources(state.mounts)
+        points = (_at_real_path(point, resolved_binds) for point in state.mounts)
+        return PreparedMounts(self.sources(points), resolved_binds)
+
+    async def _resolve_binds(self, state: ContainerState) -> dict[str, ResolvedPath]:
+        """Return where each bind source leads. Raises Rejected if a container may have redirected one."""
+        views = self._store.views
+        resolved_binds: dict[str, ResolvedPath] = {}
+        for point in state.mounts:
+            source = bind_source(point, views)
+            if not source or source in resolved_binds:
+                continue
+            now = await self._paths.resolve(source)
+            if redirect := find_redirect(source, now, last_resolved(state, source, views), writers_of_host(views)):
+                raise Rejected(Reason.CONFLICT, f"container {state.name}: {redirect.message}")
+            resolved_binds[source] = now
+        return resolved_binds
 
     async def _check_not_used_by_docker(self, state: ContainerState) -> None:
         """Refuse a second instance of a service on its data. A database's lock file does not work across containers.
@@ -149,6 +175,7 @@ class ContainerStorage:
         `docker cp` needs them to access the files of a stopped container.
         """
         await wait_for_restored_volumes(self._store, state)
+        await self._resolve_binds(state)
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:
@@ -198,3 +225,11 @@ class ContainerStorage:
     async def discard_rotated_output(self, state: ContainerState, count: int) -> Sequence[int]:
         """Delete up to `count` of a container's oldest rotated log files, and return their sizes in bytes."""
         return await self._folders.discard_rotated(log_paths(self._folders, [state])[state.container_id], count)
+
+
+def _at_real_path(point: MountPoint, resolved_binds: Mapping[str, ResolvedPath]) -> MountPoint:
+    """Return a bind of the path that was checked. The runtime refuses it if a link has appeared in it since."""
+    resolved = resolved_binds.get(point.source) if point.type == "bind" else None
+    if resolved is None:
+        return point
+    return replace(point, source=resolved.real_path, follow_links=resolved.is_in_proc)

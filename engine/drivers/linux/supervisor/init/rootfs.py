@@ -473,12 +473,23 @@ def _bind_source(root_fd: int, entry: MountPlan) -> int:
             os.close(tree)
     source = lowers[0] if lowers else os.fsencode(entry["source"])
     if not beneath:
-        return clone_tree(source, recursive=entry["recursive"])
+        return _clone_source(source, entry)
     base = os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         return _clone_beneath(base, beneath, recursive=entry["recursive"])
     finally:
         os.close(base)
+
+
+def _clone_source(source: bytes, entry: MountPlan) -> int:
+    """Copy the mounts at a path. A running container may have put a link into a path since the engine checked it."""
+    if entry.get("follow_links", True):
+        return clone_tree(source, recursive=entry["recursive"])
+    fd = kernel.open_without_links(source)
+    try:
+        return kernel.open_tree(b"", dir_fd=fd, recursive=entry["recursive"])
+    finally:
+        os.close(fd)
 
 
 def _clone_beneath(base: int, path: bytes, *, recursive: bool) -> int:
@@ -707,7 +718,7 @@ def clone_shared_binds(mounts: list[MountPlan]) -> dict[int, int]:
                 if "id_map" in entry:
                     trees[index] = _id_mapped_source(entry)
                 else:
-                    trees[index] = clone_tree(os.fsencode(entry["source"]), recursive=entry["recursive"])
+                    trees[index] = _clone_source(os.fsencode(entry["source"]), entry)
             except OSError as error:
                 raise _mount_failed(entry, error) from error
     return trees

@@ -96,6 +96,7 @@ class MountPlan(TypedDict):
     work: str
     from_sources: bool
     optional: NotRequired[bool]
+    follow_links: NotRequired[bool]
     shifted: bool
     id_map: NotRequired[MountIdMap]
     unified: NotRequired[bool]

@@ -1,0 +1,1 @@
+"""The paths of a Compose project: what they are, and what is saved of them. Pure."""
