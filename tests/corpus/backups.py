@@ -1,13 +1,14 @@
 """Takes other people's Compose files through `docker backup`, the loss of the host, and `docker backup restore`.
 
-Afterwards each container must be in the same state, with the same image, and the same files in its writable mounts.
-If a command is refused, its advice is followed once.
+Files get their paths and variations as in upgrades.py. On the new engine each container must be in the same state, with
+the same image, and the same files in all its mounts. Only system paths, and what another project writes, may be
+missing, if the backup has said so. A refusal must name a path, and its advice is followed once.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
-import re
 import shlex
 import shutil
 import subprocess
@@ -15,86 +16,107 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.corpus import taming
-from tests.corpus.looking import REST_S, containers
-from tests.corpus.stand_ins import load_stand_ins
-from tests.corpus.upgrades import ADVICE, FOLDER, Ending, UpgradeWorker, is_of_project, main
+from tests.corpus.looking import REST_S
+from tests.corpus.sources import SYSTEM_FOLDERS, Source, contents_by_use, is_data, is_named, losses
+from tests.corpus.taming import Needs
+from tests.corpus.upgrades import ADVICE, UpgradeWorker, main, output_of
 from tests.corpus.worker import Setup, serve
 from tests.support.servers.registry import tool
-from tests.support.trees import describe_tree
 
 
 class BackupWorker(UpgradeWorker):
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
         os.environ["PATH"] = f"{Path(tool('restic')).parent}:{os.environ['PATH']}"
-        os.environ.update(RESTIC_REPOSITORY="/var/repository", RESTIC_PASSWORD="trial", RESTIC_CACHE_DIR="/var/restic")
+        os.environ.update(RESTIC_REPOSITORY="/repository", RESTIC_PASSWORD="trial", RESTIC_CACHE_DIR="/restic-cache")
         subprocess.run([tool("restic"), "init"], stdout=subprocess.DEVNULL, check=True)
+        self._of_new_host = _entries() - {self._daemon.root, Path("/restic-cache")}
 
-    def _exercise(self, name: str) -> Ending:
-        self._fill_writable_mounts(containers(self._daemon))
-        ending = Ending.PASSED
-        if (done := self._run("backup")).returncode:
-            ending, self._outcome.error = Ending.ADVISED, done.stderr
-            for service, label in reversed(ADVICE.findall(done.stderr)):
-                self._model["services"][service].setdefault("labels", {})["ishmael.snapshot"] = label
-            self._write_compose_file()
-            self._run("compose", "up", "--detach")
-            done = self._run("backup")
-        assert not done.returncode and "WARNING" not in done.stderr, done.stdout + done.stderr
-        before = self._look()
-        try:
-            unsaved = re.findall(r"(\S+) \(read-only\)", done.stdout)
-            self._lose_host([Path(path) for path in unsaved if path.startswith("/")])
-            done = self._client("docker", "backup", "restore", name)
-            consent = shlex.split(done.stderr.partition("outside the project, add: ")[2])
-            done = self._client("docker", "backup", "restore", name, *consent) if consent else done
-            assert not done.returncode, done.stdout + done.stderr
-            folder, command = done.stdout.rpartition("Start it with: cd ")[2].split(" && ")
-            done = self._client(*shlex.split(command))
-            assert folder == str(FOLDER) and not done.returncode, done.stderr[-500:]
-            try:
-                self._daemon.wait_for(lambda: self._look() == before, REST_S)
-            except AssertionError as error:
-                after = self._look()
-                raise AssertionError(
-                    [(before[key], after.get(key)) for key in before if after.get(key) != before[key]]
-                ) from error
-        finally:
-            load_stand_ins(self._daemon)
-        return ending
+    def _exercise(self, name: str) -> None:
+        output = self._back_up()
+        sources, states = self._sources(), self._states()
+        before = contents_by_use(sources, times=False)
+        if self._project.has_accident:
+            with self._project.accident():
+                done = self._run("backup")
+            if done.returncode:  # Otherwise this backup is the one that is restored.
+                self._check_accident_is_named(done)
+        system = [source for source in sources if source.is_system]
+        may_be_lost = [source.path for source in sources if self._is_shared(source) and not source.writers]
+        may_be_lost += [source.path for source in system]
 
-    def _look(self) -> dict[str, Any]:
-        seen: dict[str, Any] = {}
-        for name, container in containers(self._daemon).items():
-            if is_of_project(container):
-                seen[name] = (
-                    container["Image"],
-                    container["State"]["Running"],
-                    sorted(container["NetworkSettings"]["Networks"]),
-                )
-                for mount in container["Mounts"]:
-                    source = Path(mount["Source"])
-                    if mount["RW"] and (mount["Type"] == "volume" or source.is_relative_to(taming.REDIRECTED)):
-                        seen[f"{name} {mount['Destination']}"] = (
-                            describe_tree(source, times=False) if source.exists() else None
-                        )
-        return seen
+        self._lose_host()
+        folder, command = self._restore(name, system).rpartition("Start it with: cd ")[2].split(" && ")
+        assert folder == str(self._folder), folder
+        done = self._client(*shlex.split(command), folder=folder)
+        assert not done.returncode, output_of(done)
+        with contextlib.suppress(AssertionError):
+            self._daemon.wait_for(lambda: self._states() == states, REST_S)
+        assert self._states() == states, f"{states} has become {self._states()}"
+        problems = list(losses(sources, before, contents_by_use(self._sources(), times=False), output, may_be_lost))
+        assert not problems, "\n".join([*problems, output])
 
-    def _lose_host(self, unsaved: list[Path]) -> None:
-        """Remove all objects, images and files. Only the folders that the backup has named as not saved come again."""
+    def _back_up(self) -> str:
+        """Return the output of a backup that has succeeded."""
+        done = self._run("backup")
+        undecided = [source for source in self._sources() if source.is_system and source.writers]
+        if done.returncode:
+            self._follow_advice(done.stderr)
+            if ADVICE.search(done.stderr):
+                self._run("compose", "up", "--detach")
+            excluded = [
+                source for source in undecided if source.is_named_in(done.stderr) and "--exclude" in done.stderr
+            ]
+            done = self._run("backup", *(f"--exclude={source.path}" for source in excluded))
+        assert not done.returncode, output_of(done)
+        for line in done.stderr.splitlines():
+            assert "WARNING" not in line or any(source.is_named_in(line) for source in undecided), output_of(done)
+        return output_of(done)
+
+    def _restore(self, name: str, system: list[Source]) -> str:
+        """Return the output of a restore. If it is refused, consent, keep system paths, and make the links it names."""
+        done = self._client("docker", "backup", "restore", name, folder="/")
+        if done.returncode:
+            refusal, _, consent = done.stderr.partition("outside the project, add: ")
+            kept = [f"--folder={source.path}=" for source in system if source.is_named_in(refusal)]
+            if any(is_named(str(link), refusal) for link in self._project.links):
+                self._project.make_links()
+            options = shlex.split(consent.partition("\n")[0])
+            done = self._client("docker", "backup", "restore", name, *options, *kept, folder="/")
+        assert not done.returncode, output_of(done)
+        return done.stdout
+
+    def _states(self) -> dict[str, Any]:
+        return {
+            name: (container["Image"], container["State"]["Running"], sorted(container["NetworkSettings"]["Networks"]))
+            for name, container in self._containers().items()
+        }
+
+    def _lose_host(self) -> None:
+        """Delete the engine's roots and all files of the case, and start a new engine. System paths come back empty."""
+        mounts = (mount for container in self._containers().values() for mount in container["Mounts"])
+        bound = {Path(mount["Source"]) for mount in mounts if mount["Type"] == "bind"}
+        of_system = [path for path in bound if not is_data(path.resolve()) or Source(path.resolve()).is_system]
+        needs = Needs({str(path): "folder" if path.is_dir() else "file" for path in of_system})
         self._daemon.wait_for(self._remove_objects, REST_S)
-        for image in self._daemon.json("/images/json"):
-            self._daemon.request("DELETE", f"/images/{image['Id']}?force=1")
-        self._daemon.request("POST", "/undo/forget?all=1")
-        assert self._daemon.json("/images/json") == []
-        shutil.rmtree(taming.REDIRECTED)
-        for path in unsaved:
-            path.mkdir(parents=True, exist_ok=True)
+        self._daemon.stop()
+        self._project.unmount_disk()
+        for path in _entries() - self._of_new_host:
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        self._daemon.root = self._daemon.root.with_name("new-daemon")  # The old supervisor may still be running.
+        self._daemon.start()
+        self._provide(needs)
+
+
+def _entries() -> set[Path]:
+    return {entry for folder in SYSTEM_FOLDERS for entry in Path(folder).iterdir()}
 
 
 if __name__ == "__main__":
-    if sys.argv[-1].startswith("{"):
+    if sys.argv[1:] and sys.argv[1].startswith("{"):
         serve(BackupWorker)
     else:
         sys.exit(main("tests.corpus.backups", __doc__))

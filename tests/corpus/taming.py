@@ -10,6 +10,7 @@ import os
 import re
 import zlib
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from tests.corpus.cases import RunLine
@@ -68,6 +69,7 @@ class Needs:
         paths: The kind of each path, as in `path_kind`.
         networks: The subnet of each network, or "".
         left_out: The options that were removed, because they would reach the machine's kernel or need a swarm.
+        keeps_paths: Paths stay as the case has them, if the throw-away host can spare them. It then serves one case.
     """
 
     paths: dict[str, str] = field(default_factory=dict)
@@ -75,6 +77,7 @@ class Needs:
     volumes: set[str] = field(default_factory=set)
     containers: set[str] = field(default_factory=set)
     left_out: set[str] = field(default_factory=set)
+    keeps_paths: bool = False
 
     def redirect(self, path: str, kind: str = "", *, must_exist: bool = True) -> str:
         """Return the path that takes the place of one of the host.
@@ -92,14 +95,22 @@ class Needs:
         if "device" in guessed:
             self.paths[path] = guessed
             return path
+        if not (self.keeps_paths and _is_spare(path)):
+            path = REDIRECTED + path
         if must_exist or (kind or guessed) == "file":
-            self.paths[REDIRECTED + path] = "file" if (kind or guessed) == "file" else "folder"
-        return REDIRECTED + path
+            self.paths[path] = "file" if (kind or guessed) == "file" else "folder"
+        return path
 
     def allows_bind(self, source: str) -> bool:
         if path_kind(source) == "kernel":
             self.left_out.add("a bind of /, /proc or /sys")
         return path_kind(source) != "kernel"
+
+
+def _is_spare(path: str) -> bool:
+    """Whether a path is neither a file that this host needs, nor on a read-only mount, as those of the machine are."""
+    existing = next(place for place in (Path(path), *Path(path).parents) if place.exists())
+    return not existing.is_file() and not os.statvfs(existing).f_flag & os.ST_RDONLY
 
 
 def own_port(service: str) -> int:
@@ -129,9 +140,9 @@ def complete(document: dict[str, Any]) -> None:
             document["networks"] = {str(name): {"external": True} for name in networks if name != "default"} | declared
 
 
-def tame_project(model: dict[str, Any]) -> Needs:
+def tame_project(model: dict[str, Any], *, keeps_paths: bool = False) -> Needs:
     """Change the output of `compose config` in place."""
-    needs = Needs()
+    needs = Needs(keeps_paths=keeps_paths)
     services = model["services"]
     dependencies = [item for service in services.values() for item in service.get("depends_on", {}).items()]
     jobs = {name for name, how in dependencies if how["condition"] == "service_completed_successfully"}

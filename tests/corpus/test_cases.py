@@ -81,6 +81,12 @@ def test_a_path_of_the_host_is_redirected(path: str) -> None:
     assert Needs().redirect(path) == f"{REDIRECTED}/etc"
 
 
+def test_a_path_is_kept_unless_the_host_needs_its_file() -> None:
+    needs = Needs(keeps_paths=True)
+    assert needs.redirect("/DATA/AppData/web") == "/DATA/AppData/web"
+    assert needs.redirect("/etc/passwd") == f"{REDIRECTED}/etc/passwd"
+
+
 def test_a_tamed_project_runs_nothing_of_its_own() -> None:
     hostile: dict[str, Any] = {
         "image": "evil",

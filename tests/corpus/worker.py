@@ -244,9 +244,9 @@ class Worker:
             self._client("docker", "run", "--detach", f"--name={name}", "--ipc=shareable", image_for("other"))
         return self._host.files()
 
-    def _client(self, program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def _client(self, program: str, *arguments: str, folder: str = PROJECT) -> subprocess.CompletedProcess[str]:
         command = [self._setup.clients[program], *arguments]
-        options: dict[str, Any] = {"cwd": PROJECT, "stdin": subprocess.DEVNULL, "errors": "replace"}
+        options: dict[str, Any] = {"cwd": folder, "stdin": subprocess.DEVNULL, "errors": "replace"}
         try:
             done = subprocess.run(command, capture_output=True, timeout=COMMAND_S, check=False, **options)
         except subprocess.TimeoutExpired:
