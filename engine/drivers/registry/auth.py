@@ -34,10 +34,10 @@ CACHED_BYTES_MAX = 1 << 20
 class TokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """The response of a token server. Times in s."""
 
-    token: str = ""
-    access_token: str = ""
-    refresh_token: str = ""
-    expires_in: int = 0
+    token: str | None = None
+    access_token: str | None = None
+    refresh_token: str | None = None
+    expires_in: int | None = None
 
     def __repr__(self) -> str:
         return "TokenAnswer(***)"
@@ -91,7 +91,7 @@ class Tokens:
 
     async def identity_token(self, endpoint: Endpoint, challenge: Challenge, credentials: Credentials) -> str:
         """For a login: check credentials with the token server. Returns a refresh token, or "" if there is none."""
-        return (await self._request_token(endpoint, challenge, "", credentials, offline=True)).refresh_token
+        return (await self._request_token(endpoint, challenge, "", credentials, offline=True)).refresh_token or ""
 
     def forget(self) -> None:
         """Drop all tokens, because one was refused before it expired."""
@@ -125,7 +125,7 @@ class Tokens:
         token = answer.token or answer.access_token
         if not token:
             raise DriverError("registry", "authorization server did not include a token in the response")
-        lifetime = min(max(answer.expires_in, _EXPIRES_S_DEFAULT), _EXPIRES_S_MAX) - _EXPIRES_EARLY_S
+        lifetime = min(max(answer.expires_in or 0, _EXPIRES_S_DEFAULT), _EXPIRES_S_MAX) - _EXPIRES_EARLY_S
         self._cache.add(key, (token, trio.current_time() + lifetime))
         return token
 
@@ -162,12 +162,14 @@ class Tokens:
         self,
         endpoint: Endpoint,
         realm: httpx.URL,
-        query: dict[str, str],
+        parameters: dict[str, str],
         credentials: Credentials | None,
         *,
         offline: bool,
     ) -> tuple[httpx.Response, bytes]:
         headers = {}
+        # Only the form of a POST has all scopes in one field. Quay refuses that in a query.
+        query: dict[str, str | list[str]] = {**parameters, "scope": parameters.get("scope", "").split()}
         if offline:
             query = {**query, "offline_token": "true", "client_id": CLIENT_ID}
         if credentials is not None and credentials.username:

@@ -75,6 +75,22 @@ async def test_a_token_is_requested_once_for_its_scope_and_then_reused() -> None
     assert tokens[0][1]["Authorization"] == "Basic " + base64.b64encode(b"ahab:whale").decode()
 
 
+@pytest.mark.parametrize("field", ["token", "access_token"])
+async def test_the_unused_fields_of_a_token_may_be_null(field: str) -> None:
+    def handle(request: Any) -> None:
+        if request.path.startswith("/token"):
+            fields = dict.fromkeys(("token", "access_token", "refresh_token", "expires_in", "issued_at"))
+            return answer(request, 200, json.dumps(fields | {field: "t-0-k"}).encode())
+        if request.headers.get("Authorization") != "Bearer t-0-k":
+            return answer(request, 401, WWW_Authenticate=f'Bearer realm="http://{server.address}/token"')
+        return answer(request, 200, b"content")
+
+    with serving(handle) as server:
+        async with impatient() as client:
+            assert await read_blob(client, server) == b"content"
+            assert await client.login(server.address, AHAB) == ""
+
+
 async def test_a_token_server_that_has_moved_is_found_again() -> None:
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):
@@ -505,9 +521,9 @@ async def test_a_push_token_has_write_scope_and_for_a_mount_also_read_scope_on_t
             assert await client.mount_blob(image_on(server), descriptor, "other/app", AHAB)
             await client.push_blob(image_on(server), descriptor, source, AHAB)
     queries = [urllib.parse.urlsplit(path).query for path, _ in server.seen if path.startswith("/token")]
-    scopes = [urllib.parse.parse_qs(query)["scope"][0] for query in queries]
+    scopes = [urllib.parse.parse_qs(query)["scope"] for query in queries]
     scope = "repository:library/app:pull,push"
-    assert scopes == [f"{scope} repository:other/app:pull", scope]
+    assert scopes == [[scope, "repository:other/app:pull"], [scope]]
 
 
 async def test_a_manifest_is_put_again_when_the_registry_was_busy() -> None:
