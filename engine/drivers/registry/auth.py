@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 import httpx
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.challenges import Challenge, challenges
@@ -89,6 +90,33 @@ class Tokens:
             return basic(credentials.username, credentials.password)
         return None
 
+    async def anonymous_token(self, endpoint: Endpoint, response: httpx.Response, scope: str) -> str | None:
+        """Answer the challenge of a host to which the endpoint has redirected, as lscr.io does to ghcr.io.
+
+        That host chooses the token server, so the request has nothing that identifies the user or the engine.
+
+        Args:
+            endpoint: The registry that has redirected.
+            response: The other host's 401.
+            scope: Used if the challenge names none.
+
+        Returns:
+            A token for that host alone; None if it offers no bearer tokens, or none without a login.
+
+        Raises:
+            DriverError: The token server has failed, or has no TLS although the host has.
+        """
+        challenge = next((challenge for challenge in challenges(response) if challenge.scheme == "bearer"), None)
+        if challenge is None:
+            return None
+        self._transport.check_tls(response.url, _realm_of(challenge), endpoint)
+        anonymous = replace(endpoint, headers=(), is_anonymous=True)
+        audience = f"{response.url.scheme}://{response.url.netloc.decode()}"
+        try:
+            return await self._token(anonymous, challenge, challenge.parameters.get("scope") or scope, None, audience)
+        except AuthenticationError:
+            return None
+
     async def identity_token(self, endpoint: Endpoint, challenge: Challenge, credentials: Credentials) -> str:
         """For a login: check credentials with the token server. Returns a refresh token, or "" if there is none."""
         return (await self._request_token(endpoint, challenge, "", credentials, offline=True)).refresh_token or ""
@@ -98,13 +126,14 @@ class Tokens:
         self._cache.clear()
 
     async def _token(
-        self, endpoint: Endpoint, challenge: Challenge, scope: str, credentials: Credentials | None
+        self, endpoint: Endpoint, challenge: Challenge, scope: str, credentials: Credentials | None, audience: str = ""
     ) -> str:
+        """Return a token from the cache, or a new one. `audience` is the host that gets it, if not the endpoint."""
         identity = (
             (credentials.username, credentials.password, credentials.identity_token) if credentials else ("", "", "")
         )
         parts = (challenge.parameters.get("realm", ""), challenge.parameters.get("service", ""), scope, *identity)
-        key = hashlib.sha256("\0".join((endpoint.base, *parts)).encode()).hexdigest()
+        key = hashlib.sha256("\0".join((endpoint.base, audience, *parts)).encode()).hexdigest()
         # Otherwise each layer of a push would try an expired password, which can lock the account.
         turns = self._turns.setdefault(key, _Turns())
         async with turns.lock:
@@ -132,12 +161,7 @@ class Tokens:
     async def _request_token(
         self, endpoint: Endpoint, challenge: Challenge, scope: str, credentials: Credentials | None, *, offline: bool
     ) -> TokenAnswer:
-        try:
-            realm = httpx.URL(challenge.parameters.get("realm", ""))
-        except httpx.InvalidURL:
-            realm = httpx.URL()
-        if realm.scheme not in ("http", "https") or not realm.host:
-            raise DriverError("registry", f"invalid realm {challenge.parameters.get('realm', '')!r} in a challenge")
+        realm = _realm_of(challenge)
         is_insecure = not endpoint.verify or self._transport.hosts.is_insecure(realm.netloc.decode())
         if credentials is not None and realm.scheme != "https" and not is_insecure:
             raise DriverError(
@@ -178,6 +202,17 @@ class Tokens:
         return await self._transport.send(
             "GET", str(realm.copy_merge_params(query)), headers=headers, endpoint=endpoint
         )
+
+
+def _realm_of(challenge: Challenge) -> httpx.URL:
+    """Return the URL of a challenge's token server. Raises DriverError."""
+    try:
+        realm = httpx.URL(challenge.parameters.get("realm", ""))
+    except httpx.InvalidURL:
+        realm = httpx.URL()
+    if realm.scheme not in ("http", "https") or not realm.host:
+        raise DriverError("registry", f"invalid realm {challenge.parameters.get('realm', '')!r} in a challenge")
+    return realm
 
 
 def _token_refused(response: httpx.Response, body: bytes, realm: httpx.URL) -> DriverError:

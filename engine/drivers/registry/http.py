@@ -68,6 +68,8 @@ class _ClientKey(NamedTuple):
     """The host of the registry on whose behalf the client connects. Its authorities are trusted too."""
     is_registry: bool = False
     """The client connects to that registry itself, and so may show its client certificates."""
+    is_anonymous: bool = False
+    """The client shows no certificates, whatever the host."""
     addresses: tuple[str, ...] = ()
     """If there are any, they replace the look-up of the host."""
 
@@ -130,13 +132,8 @@ class Transport:
                     return
                 next_url = url_of(location, target)
             if (next_url.scheme, _host(next_url)) != (target.scheme, _host(target)):
-                request_headers.pop("Authorization", None)
-            if target.scheme == "https" and next_url.scheme == "http" and not self._may_leave_tls(next_url, endpoint):
-                raise DriverError(
-                    "registry",
-                    f"refusing a redirect from https to {next_url.host} without TLS",
-                    kind=ErrorKind.FORBIDDEN,
-                )
+                request_headers = {name: value for name, value in request_headers.items() if not _is_private(name)}
+            self.check_tls(target, next_url, endpoint)
             target = next_url
         raise DriverError("registry", f"stopped after {_REDIRECTS_MAX} redirects")
 
@@ -155,6 +152,12 @@ class Transport:
         async with self.stream(method, url, headers=headers, data=data, content=content, endpoint=endpoint) as response:
             return response, await bounded(response, limit)
 
+    def check_tls(self, source: httpx.URL, target: httpx.URL, endpoint: Endpoint | None) -> None:
+        """Raise DriverError(FORBIDDEN) if a host with TLS sends the client to one without, which is not insecure."""
+        if source.scheme == "https" and target.scheme == "http" and not self._may_leave_tls(target, endpoint):
+            message = f"refusing a redirect from https to {target.host} without TLS"
+            raise DriverError("registry", message, kind=ErrorKind.FORBIDDEN)
+
     def _may_leave_tls(self, url: httpx.URL, endpoint: Endpoint | None) -> bool:
         """Only a listed name counts. Loopback is always insecure, but a remote registry must not lead there."""
         listed = self.hosts.policy.insecure
@@ -169,7 +172,7 @@ class Transport:
         is_registry = endpoint.serves(url)
         own = self.hosts.tls_settings(endpoint.host if is_registry else host)
         inherited = self.hosts.tls_settings(endpoint.host)
-        clients = tuple(client for client in own.clients if client in inherited.clients)
+        clients = tuple(client for client in own.clients if client in inherited.clients and not endpoint.is_anonymous)
         settings = TlsSettings(authorities=(*own.authorities, *inherited.authorities), clients=clients)
         if is_registry:  # Its reason not to verify may be an earlier lookup, which has been replaced since.
             is_confined = not (endpoint.verify or is_insecure(policy, endpoint.host))
@@ -184,6 +187,7 @@ class Transport:
             subnets=insecure_ranges(policy) if is_confined else (),
             registry=endpoint.host,
             is_registry=is_registry,
+            is_anonymous=endpoint.is_anonymous,
         )
 
     @asynccontextmanager
@@ -206,9 +210,9 @@ class Transport:
         policy = self.hosts.policy
         # A registry or a Dockerfile can name any host, and must not act there with another registry's certificate.
         with_clients = key.is_registry or (bool(key.registry) and has_copied_clients(policy, key.host, key.registry))
-        tls = tls_context(policy, key.host, verify=key.verify, with_clients=with_clients)
+        tls = tls_context(policy, key.host, verify=key.verify, with_clients=with_clients and not key.is_anonymous)
         if key.registry not in ("", key.host):
-            load_certificates(tls, policy, key.registry, with_clients=key.is_registry)
+            load_certificates(tls, policy, key.registry, with_clients=key.is_registry and not key.is_anonymous)
         apply_settings(tls, key.settings)
         return httpx.AsyncClient(
             transport=HttpTransport(tls, key.subnets, key.addresses),
@@ -218,6 +222,11 @@ class Transport:
             follow_redirects=False,
             event_hooks={"response": [_check_location]},
         )
+
+
+def _is_private(header: str) -> bool:
+    """Whether a header of a request is only for the host to which it was first sent."""
+    return header.lower() == "authorization" or header.lower().startswith("x-meta-")
 
 
 async def _admitted_addresses(url: httpx.URL, guard: Guard) -> tuple[str, ...]:

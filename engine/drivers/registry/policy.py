@@ -62,6 +62,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
         base: `https://registry-1.docker.io`, without a slash at the end.
         mirror: It is not the registry's own host, and never gets its credentials.
         namespace: The registry's domain, for a mirror that serves several; else "".
+        is_anonymous: Its requests show no client certificate to any host.
     """
 
     base: str
@@ -73,6 +74,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     capabilities: frozenset[Capability] = EVERYTHING
     headers: tuple[tuple[str, str], ...] = ()
     tls: TlsSettings = TlsSettings()
+    is_anonymous: bool = False
 
     def serves(self, url: httpx.URL) -> bool:
         """Whether a URL has this endpoint's scheme, host and port, unlike that of a token server or a storage host."""

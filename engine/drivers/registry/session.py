@@ -36,6 +36,8 @@ from engine.lib.retries import WAIT_S_MAX, retried
 READ, WRITE = "pull", "pull,push"
 SILENT_MIRROR_S = 120.0
 """How long a mirror is asked last after a request to it has timed out."""
+_OTHER_CHALLENGES_MAX = 3
+"""How many challenges of other hosts one request answers: a gateway can lead to another, and a token can be stale."""
 T = TypeVar("T")
 
 
@@ -262,10 +264,12 @@ class Session:
                     endpoint=endpoint,
                 )
             )
+            if request.method in ("GET", "HEAD"):
+                response = await self._answer_other_hosts(stack, endpoint, request, response, scope)
             if response.status_code in request.expected:
                 return response
             body = await bounded(response, ERROR_BYTES_MAX)
-            if response.status_code != 401 or final:
+            if response.status_code != 401 or final or not endpoint.serves(response.url):
                 break
             if offered:
                 self.tokens.forget()
@@ -276,3 +280,22 @@ class Session:
             raise refusal_by_other_host(response, body, request.operation)
         pulling = request.to_pull and request.actions == READ
         raise refusal(response, body, request.reference if pulling else None, request.operation)
+
+    async def _answer_other_hosts(
+        self, stack: AsyncExitStack, endpoint: Endpoint, request: RegistryRequest, response: httpx.Response, scope: str
+    ) -> httpx.Response:
+        """If a redirect has led to a host that wants a token, ask that host again. Return the last response."""
+        for _ in range(_OTHER_CHALLENGES_MAX):
+            if response.status_code != 401 or endpoint.serves(response.url):
+                break
+            if "Authorization" in response.request.headers:
+                self.tokens.forget()
+            token = await self.tokens.anonymous_token(endpoint, response, scope)
+            if token is None:
+                break
+            await bounded(response, ERROR_BYTES_MAX)  # Only then can its connection be used again.
+            headers = {**request.headers, "Authorization": f"Bearer {token}"}
+            response = await stack.enter_async_context(
+                self.transport.stream(request.method, str(response.url), headers=headers, endpoint=endpoint)
+            )
+        return response

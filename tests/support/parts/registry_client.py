@@ -64,11 +64,11 @@ def answer(request: Any, status: int, body: bytes = b"", **headers: str) -> None
 
 
 @contextmanager
-def serving(handle: Handle) -> Iterator[Any]:
+def serving(handle: Handle, host: str = "127.0.0.1") -> Iterator[Any]:
     """Yield a server with its `address`, and `seen`: (path, headers) of every request."""
-    server = Server(("127.0.0.1", 0), Handler)
+    server = Server((host, 0), Handler)
     server.handle_with, server.seen = handle, []  # type: ignore[attr-defined]
-    server.address = f"127.0.0.1:{server.server_address[1]}"  # type: ignore[attr-defined]
+    server.address = f"{host}:{server.server_address[1]}"  # type: ignore[attr-defined]
     thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     try:
