@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TypeVar
 
 import trio
@@ -19,6 +21,26 @@ OUTAGE_S_MAX = 90.0
 """No attempt starts later than this after the first failure, unless the server has asked for a pause."""
 WAIT_S_MAX = 300.0
 """A server that asks for longer pauses than this in all, as for a daily quota, has refused the request."""
+
+RetryListener = Callable[[str, float], Awaitable[None]]
+"""Gets the reason of a failure, and the seconds until the next attempt."""
+_listener: ContextVar[RetryListener | None] = ContextVar("listener for retries", default=None)
+
+
+@contextmanager
+def reporting_retries_to(listener: RetryListener) -> Iterator[None]:
+    """Report the retries of this block, and those of the tasks that it starts."""
+    token = _listener.set(listener)
+    try:
+        yield
+    finally:
+        _listener.reset(token)
+
+
+async def report_retry(reason: str, delay_s: float) -> None:
+    """Tell this task's listener about a retry, if it has one."""
+    if (listener := _listener.get()) is not None:
+        await listener(reason, delay_s)
 
 
 class Retries:
@@ -46,6 +68,7 @@ class Retries:
         if due_s > self._wait_s_max or (due_s > OUTAGE_S_MAX and not error.retry_after_s):
             return False
         logger.info("%s failed, next attempt in %.1f s: %s", error.operation, delay_s, error.message)
+        await report_retry(error.message, delay_s)
         await trio.sleep(delay_s)
         return True
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import IMAGE as IMAGE_AGGREGATE
@@ -41,11 +42,13 @@ from engine.formats.llb.source_policy import NotAnImageError
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.printable import without_credentials
+from engine.lib.retries import reporting_retries_to
 from engine.lib.rpc.messages import to_value
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.planning.image.requests import PullRequest
 from engine.projections.images import Images
 from engine.reactors.image.content.recorded_layers import record_of
+from engine.reactors.image.progress import retry_text
 from engine.reactors.image.pull import RemoteImage, check_config
 from engine.reactors.image.reactor import ImageReactor
 
@@ -350,11 +353,17 @@ class Sources:
             # Without a cache a step will run on it, and unpacking during the download is faster.
             stays_packed=any(other.imports.results for other in build.command.builds),
         )
+
+        async def show_retry(reason: str, delay_s: float) -> None:
+            progress.write(2, f"{retry_text(reason, delay_s)}\n".encode())
+            await trio.lowlevel.checkpoint()
+
         try:
-            if build.settings.is_classic:
-                state = self._pulled(await self._images.pull(request, progress.transfer, build.cause), request)
-                return state, _digest_in(self._store.views.images, state, reference)
-            image = await self._images.look_up(request, build.hold, build.cause)
+            with reporting_retries_to(show_retry):
+                if build.settings.is_classic:
+                    state = self._pulled(await self._images.pull(request, progress.transfer, build.cause), request)
+                    return state, _digest_in(self._store.views.images, state, reference)
+                image = await self._images.look_up(request, build.hold, build.cause)
         except DriverError as error:
             if must_ask or self._store.views.images.lookup(str(reference)) is None:
                 raise

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from engine.lib.gocompat.units import human_size
+from engine.lib.printable import printable
 
 BAR_WIDTH = 50
 
@@ -44,6 +45,12 @@ def progress(identifier: str, action: str, current: int, total: int) -> Message:
         "progress": bar(current, total),
         "id": identifier,
     }
+
+
+def retry_text(reason: str, delay_s: float) -> str:
+    """Return a status such as `Retrying in 2 seconds (toomanyrequests: Rate exceeded)`."""
+    seconds = max(round(delay_s), 1)
+    return f"Retrying in {seconds} second{'' if seconds == 1 else 's'} ({printable(reason[:200])})"
 
 
 def aux(value: object) -> Message:

@@ -12,8 +12,10 @@ from engine.api.params import Query, cause_of, decode_platform, optional_credent
 from engine.lib.errors import AuthenticationError, DriverError, Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.printable import without_url_secrets
+from engine.lib.retries import reporting_retries_to
 from engine.planning.image.references import pull_reference, push_reference, tag_reference
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
+from engine.reactors.image import progress
 from engine.reactors.image.reactor import ImageReactor
 
 TAR = "application/x-tar"
@@ -83,8 +85,12 @@ async def _pull(images: ImageReactor, query: Query, platform: Platform | None) -
     cause = cause_of(request)
 
     async def produce(emit: Emit) -> None:
+        async def show_retry(reason: str, delay_s: float) -> None:
+            await emit(progress.update(reference.familiar, progress.retry_text(reason, delay_s)))
+
         try:
-            await images.pull(options, emit, cause)
+            with reporting_retries_to(show_retry):
+                await images.pull(options, emit, cause)
         except AuthenticationError as error:
             # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
             raise DriverError(error.operation, error.message) from error

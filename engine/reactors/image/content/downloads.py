@@ -30,6 +30,7 @@ from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import KeyedLimiters
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, ErrorKind, most_relevant_error
+from engine.lib.retries import report_retry, reporting_retries_to
 from engine.reactors.image.content.ranges import RANGED_BYTES_MIN, read_ranges
 
 logger = logging.getLogger("ishmael.images")
@@ -54,6 +55,7 @@ class Download:
 
     Attributes:
         received: The bytes received so far.
+        retries: How often it has entered the phase RETRYING.
         retry_in_s: The delay before the next attempt, in the phase RETRYING.
         watchers: The number of tasks that need the blob.
         owns_partial: Whether this download resumes, and writes to, the blob's partial file on disk. If a blob is
@@ -66,6 +68,7 @@ class Download:
         self.credentials = credentials
         self.phase = Phase.BEGUN
         self.received = 0
+        self.retries = 0
         self.retry_in_s = 0.0
         self.retry_reason = ""
         self.error: DriverError | None = None
@@ -89,15 +92,24 @@ class Download:
         self.error = error
         self.enter(Phase.FAILED)
 
-    async def wait_for_change(self, phase: Phase) -> None:
-        """Wait until the phase changes."""
-        while self.phase is phase:
+    async def announce_retry(self, reason: str, delay_s: float) -> None:
+        self.retries += 1
+        self.retry_reason, self.retry_in_s = reason, delay_s
+        self.enter(Phase.RETRYING)
+        await trio.lowlevel.checkpoint()
+
+    async def wait_for_change(self, phase: Phase, retries: int) -> None:
+        """Wait until the phase or the number of retries is another."""
+        while self.phase is phase and self.retries == retries:
             await self._changed.next.wait()
 
     async def wait(self) -> None:
-        """Wait for the end. Raises DriverError if the download failed."""
+        """Wait for the end, and report each retry as one of this task. Raises DriverError if the download failed."""
         while not self.ended:
-            await self._changed.next.wait()
+            phase, retries = self.phase, self.retries
+            if phase is Phase.RETRYING:
+                await report_retry(self.retry_reason, self.retry_in_s)
+            await self.wait_for_change(phase, retries)
         if self.error is not None:
             raise self.error.again()
 
@@ -205,7 +217,7 @@ class Downloads:
 
     async def _run(self, download: Download, is_layer: bool) -> None:
         limiter = self._limiters[download.reference.domain]
-        with download.scope:
+        with download.scope, reporting_retries_to(download.announce_retry):
             try:
                 if is_layer and limiter.available_tokens < 1:
                     download.enter(Phase.WAITING)
@@ -298,6 +310,8 @@ class Downloads:
                 )
                 async with aclosing(cast(Any, source)) as chunks:
                     async for chunk in chunks:
+                        if download.phase is Phase.RETRYING:
+                            download.enter(Phase.DOWNLOADING)
                         offset += len(chunk)
                         yield chunk
             except DriverError as error:
@@ -317,8 +331,6 @@ class Downloads:
         if is_final or download.attempt >= self._attempts:
             raise error
         logger.info("download of %s failed, attempt %d: %s", download.descriptor.digest, download.attempt, error)
-        download.retry_in_s = self._retry_step_s * download.attempt
-        download.retry_reason = error.message
+        await download.announce_retry(error.message, self._retry_step_s * download.attempt)
         download.attempt += 1
-        download.enter(Phase.RETRYING)
         await trio.sleep(download.retry_in_s)

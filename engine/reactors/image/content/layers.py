@@ -20,7 +20,6 @@ from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.storage import BlobStore, LayerStore, Progress, StoredLayer
 from engine.lib.concurrency.background import cancelled_at_exit
-from engine.lib.printable import printable
 from engine.reactors.image import progress as messages
 from engine.reactors.image.content.downloads import Download, Downloads, Phase
 from engine.reactors.image.progress import Emit
@@ -131,7 +130,7 @@ class LayerFetch:
         reported: set[Phase] = set()
         received = -1
         while not download.ended:
-            phase = download.phase
+            phase, retries = download.phase, download.retries
             if phase is Phase.DOWNLOADING and download.received != received:
                 received = download.received
                 total = download.descriptor.size
@@ -141,9 +140,9 @@ class LayerFetch:
             reported.add(phase)
             if phase is Phase.DOWNLOADING:
                 with trio.move_on_after(PROGRESS_INTERVAL_S):
-                    await download.wait_for_change(phase)
+                    await download.wait_for_change(phase, retries)
             else:
-                await download.wait_for_change(phase)
+                await download.wait_for_change(phase, retries)
         await download.wait()
         if Phase.VERIFYING not in reported:
             await self._emit(messages.update(identifier, "Verifying Checksum"))
@@ -157,10 +156,7 @@ def _status_text(download: Download) -> str:
         case Phase.VERIFYING:
             return "Verifying Checksum"
         case Phase.RETRYING:
-            seconds = max(round(download.retry_in_s), 0)
-            return (
-                f"Retrying in {seconds} second{'' if seconds == 1 else 's'} ({printable(download.retry_reason[:200])})"
-            )
+            return messages.retry_text(download.retry_reason, download.retry_in_s)
         case _:
             return "Downloading"
 
