@@ -59,13 +59,17 @@ from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.image.progress import Emit
 from engine.reactors.image.registrar import ImageRegistrar
 
+INDEX_LEVELS_MAX = 3
+"""How many indexes may lead to a manifest. Those of authentik have another index for each platform."""
+
 
 class RemoteDocuments(msgspec.Struct, frozen=True, kw_only=True):
     """The manifest, and the image index if there is one, that a registry returned for an image reference.
 
     Attributes:
         top: The document that the reference points to: an index or a manifest.
-        index: The parsed `top`, if it is an index.
+        index: The parsed `top`, if it is an index. If further indexes lead to the image, it also has the image's entry.
+            Those are not stored.
         remote: The manifest of the selected image.
         manifest: The parsed `remote`.
         platform: The platform that the index states for the selected image; None without an index.
@@ -238,20 +242,23 @@ class ImagePuller:
         """Fetch the manifest; for an index, the one for the platform."""
         unchanged = await self._unchanged_manifest(request)
         top = remote = unchanged or await self._registry.manifest(request.reference, request.credentials)
-        index = None
+        indexes: list[ImageIndex] = []
         platform = None
         parsed = parse_manifest(remote.body, remote.descriptor.media_type)
-        if isinstance(parsed, ImageIndex):
-            index = parsed
+        while isinstance(parsed, ImageIndex):
+            if len(indexes) == INDEX_LEVELS_MAX:
+                raise Rejected(Reason.INVALID, f"image indexes are nested more than {INDEX_LEVELS_MAX} levels deep")
+            indexes.append(parsed)
             chosen = choose(parsed, request.platform or self._host)
-            platform = chosen.platform
+            platform = chosen.platform or platform
             inner = replace(request.reference, tag="", digest=chosen.descriptor.digest)
             stored = await self._stored_manifest(chosen.descriptor.digest) if unchanged else None
             remote = stored or await self._registry.manifest(inner, request.credentials)
             _check_size(chosen.descriptor, len(remote.body))
             parsed = parse_manifest(remote.body, remote.descriptor.media_type)
-            if isinstance(parsed, ImageIndex):
-                raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
+        index = indexes[0] if indexes else None
+        if len(indexes) > 1:
+            index = replace(indexes[0], entries=(*indexes[0].entries, replace(chosen, platform=platform)))
         return RemoteDocuments(top=top, index=index, remote=remote, manifest=parsed, platform=platform)
 
     async def _unchanged_manifest(self, request: PullRequest) -> RemoteManifest | None:

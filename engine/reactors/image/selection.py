@@ -98,7 +98,8 @@ class Selector:
             return Selection.of_image(chosen[0] if chosen else default)
         selection = self._whole(default, default.index, chosen)
         listed = await self._listed(default.index)
-        # Version 0.4 has not stored the blobs of an index for an image that it had already.
+        # Version 0.4 has not stored the blobs of an index for an image that it had already, and inner indexes are
+        # never stored.
         unlisted = [image for image in selection.images if image.digest not in listed]
         is_part_alone = self._is_classic and not selection.attachments and listed != _manifests_of(selection)
         if len(selection.images) == 1 and (unlisted or is_part_alone):
@@ -108,7 +109,8 @@ class Selector:
             raise Rejected(
                 Reason.CONFLICT,
                 f"cannot save {name}: its image for {image.platform} is stored with other blobs than its index "
-                f"names; pull it again with `docker pull --platform {image.platform} {name}`",
+                f"names; pull it again with `docker pull --platform {image.platform} {name}`. If that index consists "
+                "of other indexes, save one platform at a time, with --platform",
             )
         return selection
 
