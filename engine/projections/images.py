@@ -421,7 +421,16 @@ class Images(_Part[ImageState]):
         """Return whether an image is listed for no name, but is a platform of one."""
         return not self.names_of(image_id).all and bool(self.names_leading_to(image_id).all)
 
+    def is_requested(self, name: str) -> bool:
+        """Return whether a canonical name is a repository digest that a client has pulled as such."""
+        target = self._names.get(name)
+        return target is not None and target.is_requested
+
     def is_dangling(self, image_id: str) -> bool:
+        """Return whether an image is untagged, and was not pulled by its digest."""
+        return self.is_untagged(image_id) and not any(map(self.is_requested, self.names_leading_to(image_id).digests))
+
+    def is_untagged(self, image_id: str) -> bool:
         """Return whether no tag leads to an image, and it is not just a platform of a repository digest."""
         return not (self.names_leading_to(image_id).tags or self.is_other_platform(image_id))
 

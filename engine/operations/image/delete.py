@@ -95,7 +95,7 @@ class ImageRemovals:
         return records
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[Record], int]:
-        """Remove the images without a tag, or with `dangling=false` all images that no container uses.
+        """Remove the dangling images, or with `dangling=false` all images that no container uses.
 
         Returns:
             A record for each untagged name and each deleted image or layer, and the bytes that were freed. Layers that
@@ -144,7 +144,7 @@ class ImageRemovals:
 
         def plan() -> Removal | None:
             state = images.get(image_id)
-            return self._plans.of_unused(state, Deleter.UPGRADE) if state and images.is_dangling(image_id) else None
+            return self._plans.of_unused(state, Deleter.UPGRADE) if state and images.is_untagged(image_id) else None
 
         return {"Deleted": image_id} in await self._perform(plan, prune=False, cause=cause)
 

@@ -19,6 +19,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
         is_preferred: `platform` is only a preference: a single-platform image is accepted even if it does not match.
         is_base: The image is pulled for a build, as for `FROM`, and is stored without a name.
         stays_packed: Verify the layers, but unpack them only when their files are needed.
+        keeps_digest: A digest in `reference` keeps the image from being dangling, as after `docker pull NAME@DIGEST`.
     """
 
     reference: Reference
@@ -28,6 +29,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_preferred: bool = False
     is_base: bool = False
     stays_packed: bool = False
+    keeps_digest: bool = False
 
 
 class PushRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -226,6 +226,7 @@ class ImagePuller:
                 target=former_target or digest,
                 documents=documents,
                 also=also,
+                is_requested=request.keeps_digest and bool(reference.digest),
             )
             if lease_releases:
                 self._holds.request_collection()  # an earlier attempt may have fetched other content

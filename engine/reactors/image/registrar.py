@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Command
@@ -45,6 +46,7 @@ class ImageRegistrar:
         target: Digest | None = None,
         documents: Documents = NO_DOCUMENTS,
         also: Sequence[Command] = (),
+        is_requested: bool = False,
     ) -> None:
         """Record the images of one index or manifest, with their names, in one transaction.
 
@@ -57,6 +59,7 @@ class ImageRegistrar:
             target: The digest of the index or manifest; None for an image alone.
             documents: The indexes and manifests that have arrived, with all their blobs.
             also: Further commands, for the end of the transaction.
+            is_requested: The names are repository digests for which a client has asked (`Target.is_requested`).
 
         Raises:
             MissingDiskError: The disk for blobs or layers is not mounted. The files were written to its empty mount
@@ -68,7 +71,7 @@ class ImageRegistrar:
                 await self._until_not_removing(image.image_id)
             try:
                 async with self.names_lock:
-                    naming = self._naming(images, names, target or Digest(images[0].image_id))
+                    naming = self._naming(images, names, target or Digest(images[0].image_id), is_requested)
                     await self._append((*images, *record_documents(documents), *naming, *also), cause)
             except Rejected as error:
                 if error.reason is not Reason.CONFLICT:
@@ -80,11 +83,19 @@ class ImageRegistrar:
     async def tag(self, text: str, reference: Reference, cause: Cause) -> None:
         """Point the tag `reference` at the image that `text` identifies by name, digest or id (`docker tag`).
 
+        If the image was pulled by its digest in the tag's repository, it is now as if it had been pulled by the tag:
+        it becomes dangling when the tag moves on. `docker upgrade` pulls in this way.
+
         Raises:
             Rejected: NOT_FOUND, or CONFLICT while the image is being removed.
         """
         async with self.names_lock:
-            await self._set([str(reference)], self._images.resolve(text).current_target, cause)
+            target = self._images.resolve(text).current_target
+            targets = self._targets([str(reference)], target)
+            by_digest = self._images.named(f"{reference.repository}@{target.digest}")
+            if by_digest is not None and by_digest.target.is_requested:
+                targets[by_digest.name] = replace(by_digest.target, is_requested=False)
+            await self._set(targets, cause)
 
     async def add_pushed_digest(self, reference: Reference, target: Target, cause: Cause) -> None:
         """Record the name `repository@digest` for an image or index that has just been pushed.
@@ -93,7 +104,7 @@ class ImageRegistrar:
         """
         async with self.names_lock:
             if resolved := self._images.default_of(target):
-                await self._set([str(reference)], resolved.current_target, cause)
+                await self._set(self._targets([str(reference)], resolved.current_target), cause)
 
     async def add_digests(self, image_id: ImageID, names: Sequence[str], cause: Cause) -> None:
         """Give an image that was imported from Docker the `repository@digest` names that it had there.
@@ -104,22 +115,28 @@ class ImageRegistrar:
         async with self.names_lock:
             free = [reference for reference in references if self._images.named(reference) is None]
             if free:
-                await self._set(free, self._images.resolve(image_id).target, cause)
+                await self._set(self._targets(free, self._images.resolve(image_id).target), cause)
 
-    def _naming(self, images: Sequence[AddImage], names: Sequence[Reference], digest: Digest) -> Iterator[Command]:
+    def _naming(
+        self, images: Sequence[AddImage], names: Sequence[Reference], digest: Digest, is_requested: bool
+    ) -> Iterator[Command]:
         best = min(images, key=lambda image: rank(image.platform, self.host))
         target = Target(digest=digest, image_id=best.image_id)
         earlier = self._images.default_of(target)
         if earlier is not None and rank(earlier.platform, self.host) < rank(best.platform, self.host):
             target = earlier.current_target
-        targets = dict.fromkeys(map(str, names), target)
+        targets = self._targets(map(str, names), target, is_requested=is_requested)
         built = [image.image_id for image in images if image.origin == BUILD]
         yield from change_names(self._images, targets, self._store.clock.now_ns(), built=built)
         for image in () if names else images:
             yield from keep_target(self._images, image.image_id, target)
 
-    async def _set(self, names: Iterable[str], target: Target, cause: Cause) -> None:
-        commands = change_names(self._images, dict.fromkeys(names, target), self._store.clock.now_ns())
+    def _targets(self, names: Iterable[str], target: Target, *, is_requested: bool = False) -> dict[str, Target]:
+        """Give names a target. A name that was requested stays so, and does not pass that on to another."""
+        return {name: replace(target, is_requested=is_requested or self._images.is_requested(name)) for name in names}
+
+    async def _set(self, targets: Mapping[str, Target], cause: Cause) -> None:
+        commands = change_names(self._images, targets, self._store.clock.now_ns())
         await self._append(tuple(commands), cause)
 
     async def _append(self, commands: Sequence[Command], cause: Cause) -> None:

@@ -28,6 +28,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             They may still be in the image store.
         platform: If `digest` is a manifest, the platform that an index would state for it. It is set when `docker undo`
             restores a name whose index is gone, and for names from version 0.5.
+        is_requested: The name is a repository digest that a client has pulled as such, and not one that came with a
+            tag. Like a tag, it keeps its image from being dangling.
     """
 
     digest: Digest
@@ -35,6 +37,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_pinned: bool = False
     without: tuple[ImageID, ...] = ()
     platform: Platform | None = None
+    is_requested: bool = False
 
 
 def image_alone(image_id: ImageID) -> Target:

@@ -80,7 +80,11 @@ async def _pull(images: ImageReactor, query: Query, platform: Platform | None) -
     if reference.familiar_name == "scratch":
         raise Rejected(Reason.FORBIDDEN, "'scratch' is a reserved name")
     options = PullRequest(
-        reference=reference, platform=platform, credentials=optional_credentials(request), all_tags=all_tags
+        reference=reference,
+        platform=platform,
+        credentials=optional_credentials(request),
+        all_tags=all_tags,
+        keeps_digest=True,
     )
     cause = cause_of(request)
 
