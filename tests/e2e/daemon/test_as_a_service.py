@@ -409,34 +409,37 @@ def test_a_command_says_so_if_its_python_was_removed(tmp_path: Path) -> None:
     assert "installed for Python 3.0, which this host no longer has" in done.stderr
 
 
+MOUNT_A_VOLUME = "mount --bind /run/own /var/lib/ishmael/volumes/bound"
+
+
 @pytest.mark.parametrize(
-    ("before", "step", "left"),
+    ("before", "after", "is_deleted"),
     [
-        ("", "remove", {"/etc/ishmael", "/var/lib/ishmael"}),
-        ("", "purge", set()),
-        ("mount --bind /run/own /var/lib/ishmael/volumes/bound", "purge", {"/var/lib/ishmael"}),
-        ("mkdir /etc/ishmael/certs.d; mount --bind /run/own /etc/ishmael/certs.d", "purge", {"/etc/ishmael"}),
-        ("mkdir -p /run/ishmael/groups; touch /run/ishmael/groups/4f5e", "purge", {"/var/lib/ishmael"}),
-        ("exec 9>/var/lib/ishmael/lock; flock 9", "purge", {"/var/lib/ishmael"}),
-    ],
-    ids=[
-        "removed",
-        "purged",
-        "purged-with-a-mounted-volume",
-        "purged-with-mounted-certificates",
-        "purged-while-containers-run",
-        "purged-while-an-engine-runs",
+        pytest.param("", "", True, id="unused"),
+        pytest.param(MOUNT_A_VOLUME, "", False, id="a-mounted-volume"),
+        pytest.param("", MOUNT_A_VOLUME, False, id="a-volume-mounted-later"),
+        pytest.param("", "touch /var/lib/ishmael/migration.json", False, id="migrated-later"),
+        pytest.param("mount --bind /run/own /etc/ishmael/certs.d", "", False, id="mounted-certificates"),
+        pytest.param("mkdir -p /run/ishmael/groups; touch /run/ishmael/groups/4f5e", "", False, id="containers-run"),
+        pytest.param("exec 9>/var/lib/ishmael/lock; flock 9", "", False, id="an-engine-runs"),
     ],
 )
-def test_a_purge_deletes_only_the_engines_files(before: str, step: str, left: set[str]) -> None:
+def test_the_command_that_a_purge_prints_deletes_only_the_engines_files(
+    before: str, after: str, is_deleted: bool
+) -> None:
     script = f"""set -e
         for folder in /run /etc /var/lib; do mount -t tmpfs none $folder; done
-        mkdir -p /etc/ishmael /var/lib/ishmael/volumes/bound /run/own
+        mkdir -p /etc/ishmael/certs.d /var/lib/ishmael/volumes/bound /run/own
         touch /etc/ishmael/daemon.json /var/lib/ishmael/events.db /run/own/file
         {before}
-        /bin/sh "$0" {step} >&2
+        /bin/sh "$0" remove
+        /bin/sh "$0" purge >/run/advice
+        ls /etc/ishmael/daemon.json /var/lib/ishmael/events.db >&2
+        {after}
+        grep '^  ' /run/advice | /bin/sh >&2 || true
         find /etc /var/lib /run/own -mindepth 1 -maxdepth 1"""
     done = run(["unshare", "--mount", "sh", "-c", script, str(ROOT / "deploy/debian/postrm")])
+    left = () if is_deleted else ("/etc/ishmael", "/var/lib/ishmael")
     assert set(done.stdout.split()) == {"/run/own/file", *left}, done.stderr
 
 

@@ -30,29 +30,30 @@ def test_only_a_present_engine_is_upgraded(tmp_path: Path, former: str, is_prese
     assert run_script(tmp_path, "postinst", "configure", former).split() == ["activate", step]
 
 
-@pytest.mark.parametrize("reason", ["", "link", "migrated", "configured"])
-def test_a_purge_keeps_data_that_is_elsewhere_or_newer_than_dockers(tmp_path: Path, reason: str) -> None:
-    (data := tmp_path / "var/lib/ishmael").mkdir(parents=True)
-    (data / "file").touch()
-    (data / "events.db").touch()
+@pytest.mark.core
+@pytest.mark.parametrize("reason", ["", "remapped", "link", "migrated", "configured", "in-the-unit", "foreign"])
+def test_a_purge_keeps_the_data_and_offers_to_delete_only_what_is_the_engines(tmp_path: Path, reason: str) -> None:
+    data, config = tmp_path / "var/lib/ishmael", tmp_path / "etc/ishmael"
+    files = {
+        data / "volumes/table": "rows",
+        data / {"remapped": "100000.100000/events.db", "foreign": "other"}.get(reason, "events.db"): "",
+        config / "daemon.json": '{"data-root": "/srv/disk"}' if reason == "configured" else "{}",
+    }
+    if reason == "migrated":
+        files[data / "migration.json"] = ""
+    elif reason == "in-the-unit":
+        files[tmp_path / "etc/systemd/system/ishmael.service.d/own.conf"] = "ExecStart=ishmaeld --data-root /srv/disk"
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
     if reason == "link":
         data.symlink_to(data.rename(tmp_path / "disk"))
-    elif reason == "migrated":
-        (data / "migration.json").touch()
-    elif reason == "configured":
-        (tmp_path / "etc/ishmael").mkdir(parents=True)
-        (tmp_path / "etc/ishmael/daemon.json").write_text(f'{{"data-root": "{data}"}}')
-    run_script(tmp_path, "postrm", "purge")
-    assert (data / "file").exists() == bool(reason)
-
-
-@pytest.mark.parametrize(("file", "is_kept"), [("volumes/table", True), ("100000.100000/events.db", False)])
-def test_a_purge_keeps_a_folder_that_no_engine_has_used(tmp_path: Path, file: str, is_kept: bool) -> None:
-    path = tmp_path / "var/lib/ishmael" / file
-    path.parent.mkdir(parents=True)
-    path.touch()
-    run_script(tmp_path, "postrm", "purge")
-    assert path.exists() == is_kept
+    output = run_script(tmp_path, "postrm", "purge")
+    assert {path: path.read_text() for path in files} == files
+    assert str(data) in output
+    assert str(config) in output
+    assert ("/srv/disk" in output) == (reason in ("configured", "in-the-unit"))
+    assert ("rm -rf" in output) == (reason in ("", "remapped"))
 
 
 @pytest.mark.parametrize("has_docker", [True, False])
@@ -60,7 +61,7 @@ def test_a_removal_does_not_let_docker_start_on_its_old_data(has_docker: bool) -
     script = f"""set -e
         for folder in /run /etc /var/lib; do mount -t tmpfs none $folder; done
         mkdir -p /run/bin /run/systemd/system /var/lib/ishmael /etc/ishmael /etc/systemd/system/ishmael.socket.d
-        for program in mkdir grep rm rmdir mv; do ln -s /bin/$program /run/bin; done
+        for program in mkdir grep rm rmdir mv realpath; do ln -s /bin/$program /run/bin; done
         for program in getent {"dockerd" if has_docker else ""}; do ln -s /bin/true /run/bin/$program; done
         printf '#!/bin/sh\\necho "$@" >>/run/calls' >/run/bin/systemctl; chmod +x /run/bin/systemctl
         cd /etc/systemd/system; echo "$1" >docker.service
@@ -75,7 +76,7 @@ def test_a_removal_does_not_let_docker_start_on_its_old_data(has_docker: bool) -
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     *files, last_call = done.stdout.splitlines()
     assert sorted(files) == (
-        ["beside-docker.conf.before-ishmael", "daemon.json", "docker.service"] if has_docker else []
+        ["beside-docker.conf.before-ishmael", "daemon.json", "docker.service"] if has_docker else ["daemon.json"]
     )
     assert last_call == "--quiet enable ishmael.socket ishmael.service"
     assert ("install Ishmael again and run `ishmaeld migrate-back`" in done.stderr) == has_docker
