@@ -1,6 +1,6 @@
 """Three nodes of Kubernetes, each on its own engine.
 
-`make trial NAME=orchestrators PART=kubernetes` runs it (docs/guides/kubernetes.md).
+`make trial NAME=programs PART=kubernetes` runs it (docs/guides/kubernetes.md).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.support.servers.registry import tool
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(1800),
-    only_in_trial("orchestrators"),
+    only_in_trial("programs"),
 ]
 
 CONTROL_PLANE = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")

@@ -1,6 +1,6 @@
 """Nomad on the engine, and on dockerd for comparison.
 
-`make trial NAME=orchestrators PART=nomad` runs it (docs/guides/nomad.md).
+`make trial NAME=programs PART=nomad` runs it (docs/guides/nomad.md).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.sampling import only_in_trial
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(1800),
-    only_in_trial("orchestrators"),
+    only_in_trial("programs"),
 ]
 
 CNI_PLUGINS = ("bridge", "firewall", "host-local", "loopback", "portmap")
