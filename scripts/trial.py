@@ -21,7 +21,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -56,6 +56,7 @@ NARROWING_VARIABLES = (
     "SURVIVORS",
 )
 """If one of these is set, even to "", a round may do something else than tests/trials.toml says."""
+INTERNET = "the internet"
 NEEDS = {
     "root": '[ "$(id -u)" = 0 ]',
     "x86-64": '[ "$(uname -m)" = x86_64 ]',
@@ -64,6 +65,7 @@ NEEDS = {
     "CNI plugins": "PATH=$PATH:/opt/cni/bin:/usr/lib/cni command -v host-local",
     "dockerd 28 or later": "dockerd --version | grep -E 'version (2[89]|[3-9][0-9])[.]'",
     "a folder in FILES": '[ -d "$FILES" ]',
+    INTERNET: "curl --head --max-time 5 https://ghcr.io/v2/ || curl --head --max-time 5 https://quay.io/v2/",
     "the git history": "git rev-parse --is-shallow-repository | grep false",
 }
 """The shell commands that check for a need. Any other need is the name of a program on PATH."""
@@ -305,8 +307,10 @@ def budget_s(default_minutes: float = math.inf) -> float:
         raise SystemExit("MINUTES must be a number, such as 10 or 0.5.") from None
 
 
-def prepare(name: str, steps: Iterable[Step]) -> None:
+def prepare(name: str, steps: Sequence[Step]) -> None:
     """Install the tools that the rounds need."""
+    if any(INTERNET in step.part.needs for step in steps) and not machine_has(INTERNET):
+        raise SystemExit(f"The trial {name} needs the internet, but neither ghcr.io nor quay.io answers.")
     if any("root" in step.part.needs for step in steps):
         if os.geteuid() != 0:
             raise SystemExit(f"The trial {name} needs root.")

@@ -63,7 +63,15 @@ def test_each_part_of_a_release_is_expected_to_fit_into_its_budget(release_part:
 def test_a_release_has_the_whole_suite_and_a_share_of_each_trial_with_short_rounds() -> None:
     assert all(part.release == part.total_rounds for part in trials()["suite"].parts.values())
     shared = {step.trial for release_part in trial.RELEASE_PARTS for step in release_steps(release_part)}
-    assert all(part.minutes > 60 for name in trials().keys() - shared for part in trials()[name].parts.values())
+    assert "public" not in shared, "a release must not depend on other people's servers"
+    left_out = trials().keys() - shared - {"public"}
+    assert all(part.minutes > 60 for name in left_out for part in trials()[name].parts.values())
+
+
+def test_the_trial_public_says_at_once_that_there_is_no_internet(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trial, "machine_has", lambda need: need != trial.INTERNET)
+    with pytest.raises(SystemExit, match="needs the internet"):
+        trial.main("public")
 
 
 def test_a_release_runs_all_rounds_on_cgroup_v2_and_through_runc() -> None:
