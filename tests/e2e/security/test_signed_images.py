@@ -32,6 +32,7 @@ from tests.support.images import (
     layer_of,
 )
 from tests.support.parts.registry_client import answer, serving
+from tests.support.servers.gateway import OWNER, gateway_to
 from tests.support.servers.registry import TestRegistry
 from tests.support.servers.sigstore import running_sigstore
 from tests.support.upgrade import one_service
@@ -140,6 +141,17 @@ def shop(module_shop: Shop, engine: Engine) -> Shop:
     remove_all(engine)
     module_shop.trust()
     return module_shop
+
+
+def test_a_signature_is_found_behind_a_gateway(shop: Shop, engine: Engine) -> None:
+    for path in ("signed", "unsigned"):
+        shop.registry.push(f"{OWNER}/{path}", "latest", small(path))
+    shop.cosign.sign(f"{shop.registry.address}/{OWNER}/signed", "shop")
+    with gateway_to(shop.registry) as gateway:
+        rule = {"signed-by": [{"key": shop.cosign.public_key("shop")}], "signed-as": f"{shop.registry.address}/{OWNER}"}
+        set_policy(engine, {"default": "reject", "repositories": {gateway: rule}})
+        engine.cli("pull", f"{gateway}/signed")
+        assert "has no signature" in refusal(engine, "pull", f"{gateway}/unsigned")
 
 
 def test_an_unsigned_image_is_refused_before_a_blob_is_fetched(shop: Shop, engine: Engine) -> None:
