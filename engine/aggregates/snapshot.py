@@ -62,6 +62,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         keep_for_ns: How long the snapshot is kept, in ns. It stays longer if an upgrade needs it. None for a snapshot
             that a user has taken, which does not expire.
         identity: For a folder, an id that distinguishes the directory from a later one at the same path.
+        is_file: The path is that of a single file, not of a folder.
         in_place: This is a restore that overwrites the volume instead of swapping it. That is done if the volume's
             directory is a mount point or a link, or if its current data is discarded.
         left_out: Paths inside a folder that the snapshot excludes, such as `/media`. A restore does not touch them.
@@ -75,6 +76,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     limit: str = ""
     keep_for_ns: int | None = None
     identity: str = ""
+    is_file: bool = False
     project: ProjectData | None = None
     in_place: bool = False
     left_out: tuple[str, ...] = ()
@@ -95,7 +97,7 @@ class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
     @property
     def data(self) -> Data:
-        return parse_data(volume_of(self.reference), self.spec.identity)
+        return parse_data(volume_of(self.reference), self.spec.identity, is_file=self.spec.is_file)
 
     @property
     def is_in_place(self) -> bool:
@@ -376,7 +378,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def data(self) -> Data:
-        return parse_data(self.volume, self.spec.identity)
+        return parse_data(self.volume, self.spec.identity, is_file=self.spec.is_file)
 
     @property
     def is_in_place(self) -> bool:

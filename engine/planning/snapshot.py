@@ -133,8 +133,21 @@ def source_of(point: MountPoint, views: Views) -> Data | None:
     return resolved(Volume(VolumeName(point.name)), views) if point.type == "volume" and point.name else None
 
 
+def places_of(container: ContainerState, point: MountPoint, views: Views) -> list[Data]:
+    """Like `source_of`, but a path with a symbolic link is followed by the real path that it had at the last start."""
+    source = source_of(point, views)
+    if not isinstance(source, Folder):
+        return [source] if source else []
+    resolved_path = container.resolved_binds.get(point.source if point.type == "bind" else source.name)
+    if resolved_path is None or resolved_path.real_path == source.name:
+        return [source]
+    return [source, Folder(resolved_path.real_path)]
+
+
 def sources_of(container: ContainerState, views: Views, *, writable: bool = False) -> list[Data]:
-    return [data for point in container.mounts if (point.rw or not writable) and (data := source_of(point, views))]
+    """Return the volumes and folders that a container mounts, by all their names (`places_of`)."""
+    points = (point for point in container.mounts if point.rw or not writable)
+    return [data for point in points for data in places_of(container, point, views)]
 
 
 def writes_to(container: ContainerState, source: Data, views: Views) -> bool:

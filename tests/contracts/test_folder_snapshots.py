@@ -285,18 +285,62 @@ async def test_a_folder_that_grows_too_large_during_the_copy_is_refused(linux: S
         *((path, "the engine's directory") for path in (".", "engine", "engine/root", "engine/root/volumes", "run/x")),
         ("link", "symbolic link"),
         ("link/inner", "symbolic link"),
-        ("config/file", "not a directory"),
+        ("config/fifo", "neither a directory nor a regular file"),
+        ("/etc/passwd", "system file"),
+        ("/var/log/journal", "system directory"),
     ],
 )
 async def test_unsuitable_paths_are_refused_with_a_reason(
     linux: SnapshotFiles, config: Path, path: str, reason: str
 ) -> None:
     (config / "inner").mkdir()
-    (config / "file").touch()
+    os.mkfifo(config / "fifo")
     (config.parent / "link").symlink_to(config)
     with pytest.raises(DriverError, match=reason) as refusal:
         await linux.find_folder(str(config.parent / path))
     assert refusal.value.kind is ErrorKind.INVALID
+
+
+async def test_a_folder_below_etc_can_have_snapshots(linux: SnapshotFiles) -> None:
+    assert (await linux.find_folder("/etc/apt")).identity
+
+
+async def test_a_single_file_is_restored_in_its_inode(linux: SnapshotFiles, config: Path) -> None:
+    path = config / "rows.db"
+    path.write_text("rows")
+    os.setxattr(path, "user.note", b"old")
+    os.chown(path, 33, 44)
+    before, inode = describe_tree(config), path.stat().st_ino
+    file = await take(linux, path, "one")
+    assert os.listdir(stored(config, "one")) == ["rows.db"]
+
+    path.write_text("damaged rows")
+    os.removexattr(path, "user.note")
+    os.chown(path, 0, 0)
+    assert [json.loads(line) async for line in linux.changes("one", file)] == [{"Kind": "C", "Path": "/"}]
+    await linux.rehearse_restore("one", file)
+    await linux.restore_folder("one", file)
+    assert (describe_tree(config), path.stat().st_ino) == (before, inode)
+
+
+async def test_a_single_file_that_an_editor_has_replaced_is_restored(linux: SnapshotFiles, config: Path) -> None:
+    (config / "settings").write_text("old")
+    file = await take(linux, config / "settings", "one")
+    (config / "edited").write_text("new")
+    (config / "edited").rename(config / "settings")
+    await linux.restore_folder("one", file)
+    assert (config / "settings").read_text() == "old"
+
+
+async def test_a_single_file_that_has_become_a_link_is_not_restored(linux: SnapshotFiles, config: Path) -> None:
+    (config / "settings").write_text("old")
+    file = await take(linux, config / "settings", "one")
+    (config / "secret").write_text("secret")
+    (config / "settings").unlink()
+    (config / "settings").symlink_to("secret")
+    with pytest.raises(DriverError, match="symbolic link"):
+        await linux.restore_folder("one", file)
+    assert (config / "secret").read_text() == "secret"
 
 
 async def test_no_mount_is_crossed(linux: SnapshotFiles, config: Path, tmp_path: Path) -> None:

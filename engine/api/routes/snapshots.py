@@ -56,6 +56,7 @@ def blueprint(
             take = partial(projects.take, inventory, query.text("name"), terms, cause=cause)
         else:
             volumes, warnings = chosen_sources(query.all("of"), store.views)
+            await operations.check_no_companions(volumes)
             take = partial(operations.create, volumes, query.text("name"), cause=cause, terms=terms)
 
         async def work(progress: Progress) -> object:

@@ -169,10 +169,17 @@ class ProcessTable(Protocol):
         """
         ...
 
-    async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
-        """Return a file below a folder that one of the processes has mapped or open for writing, or "".
+    async def file_in_use(self, pids: Sequence[int], place: str) -> str:
+        """Return a file at or below the path `place` that one of the processes has mapped or open for writing, or "".
 
         Both paths are those in the processes' mount namespace. Raises DriverError.
+        """
+        ...
+
+    async def files_being_written(self, pids: Sequence[int], prefix: str) -> Sequence[str]:
+        """Return the first 100 paths with a prefix that the processes have open for writing, except deleted files.
+
+        The paths are those in the processes' mount namespace. Raises DriverError.
         """
         ...
 

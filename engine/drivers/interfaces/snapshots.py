@@ -74,7 +74,11 @@ class SnapshotReader(Protocol):
         ...
 
     async def find_folder(self, path: str) -> Folder:
-        """Return the folder at a normalized path. The error is NOT_FOUND, or INVALID if it cannot have snapshots."""
+        """Return the folder or the `SingleFile` at a normalized path, with its identity.
+
+        Raises:
+            DriverError: NOT_FOUND, or INVALID if it cannot have snapshots.
+        """
         ...
 
     async def kind_of(self, path: str) -> PathKind:
@@ -167,8 +171,8 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """
         ...
 
-    async def make_folder(self, path: str) -> Folder:
-        """Like `find_folder`, but create a missing folder in its parent, and refuse one that is not empty."""
+    async def make_folder(self, target: Folder) -> Folder:
+        """Like `find_folder`, but create a missing folder or file in its parent, and refuse one that is not empty."""
         ...
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:

@@ -228,7 +228,7 @@ class RollbackOperations:
         snapshots = self.snapshots_of(upgrade)
         exchanged = [snapshot for snapshot in snapshots if await self._is_exchanged(snapshot)]
         if exchanged and not options.accept_folders:
-            problem = f"the folder {exchanged[0].volume} is gone or was exchanged"
+            problem = f"the {exchanged[0].data.kind} {exchanged[0].volume} is gone or was exchanged"
             raise Rejected(Reason.CONFLICT, f"{problem}; bring it back, or if that was meant, use --accept-folders")
         lost = set(upgrade.saved_data).difference(snapshot.volume for snapshot in snapshots)
         if options.with_data and (lost or not snapshots):
@@ -245,7 +245,8 @@ class RollbackOperations:
             keep_as=self._snapshots.new_name("rollback-", [snapshot.volume for snapshot in snapshots]),
             held_versions=tuple(version for later_upgrade in later for version in later_upgrade.versions),
             warnings=tuple(
-                f"The folder {snapshot.volume} was exchanged, and stays as it is." for snapshot in exchanged
+                f"The {snapshot.data.kind} {snapshot.volume} was exchanged, and stays as it is."
+                for snapshot in exchanged
             ),
         )
 

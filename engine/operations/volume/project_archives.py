@@ -19,7 +19,7 @@ from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
 from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.aggregates.values.labels import check_volume_labels
-from engine.aggregates.values.volume.folders import Data, Folder, overlap, parse_data
+from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, overlap, parse_data
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
@@ -38,10 +38,11 @@ class Tree(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The entry for one volume or folder in the index of a project's archive.
 
     `source` is the volume's name or the folder's path. `labels` are the volume's labels, and `limit` is its `size`
-    option, or "".
+    option, or "". With `is_file`, the path is that of a single file, which is the only entry of its directory.
     """
 
     source: str
+    is_file: bool = False
     labels: Mapping[str, str] = {}
     limit: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,19}(\.[0-9]+)? ?[kKmMgGtTpP]?[iI]?[bB]?)?$")] = ""
 
@@ -79,7 +80,12 @@ class ProjectArchives:
         if any(state.spec.project != data for state in snapshots.values()):
             raise Rejected(Reason.CONFLICT, f"a part of the snapshot @{name} was replaced by another snapshot")
         trees = {
-            key: Tree(source=state.volume, labels=_own(state.spec.labels, project), limit=state.spec.limit)
+            key: Tree(
+                source=state.volume,
+                is_file=state.spec.is_file,
+                labels=_own(state.spec.labels, project),
+                limit=state.spec.limit,
+            )
             for key, state in snapshots.items()
         }
         index = Index(version=1, project=project, images=data.images, trees=trees)
@@ -126,7 +132,8 @@ class ProjectArchives:
                 labels=index.trees[key].labels,
                 limit="" if isinstance(target, Folder) else index.trees[key].limit,
                 keep_for_ns=TEMPORARY_NS,
-                identity=(await snapshots.make_folder(target.name)).identity if isinstance(target, Folder) else "",
+                identity=(await snapshots.make_folder(target)).identity if isinstance(target, Folder) else "",
+                is_file=isinstance(target, SingleFile),
             )
             requests[key] = CreateSnapshot(reference=f"{target.name}@{name}", at=store.clock.now_ns(), spec=spec)
         demoted = await snapshots.unpack(requests, rest, cause)
@@ -157,7 +164,7 @@ class ProjectArchives:
                 if self._store.views.volumes.get(tree.source) is not None:
                     raise Rejected(Reason.CONFLICT, f"volume {tree.source} already exists: remove it first")
         names = {key: places.get(tree.source, tree.source) for key, tree in index.trees.items()}
-        targets = {key: parse_data(name) for key, name in names.items() if name}
+        targets = {key: parse_data(name, is_file=index.trees[key].is_file) for key, name in names.items() if name}
         is_valid = all(key.startswith(("volumes/", "folders/")) for key in index.trees)
         if not is_valid or not targets or any(overlap(*pair) for pair in combinations(targets.values(), 2)):
             raise Rejected(Reason.INVALID, "the import needs at least one volume or folder, and none may overlap")

@@ -49,7 +49,7 @@ from engine.aggregates.snapshot import (
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.protection import KEEP_LABEL
-from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
+from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, Volume, is_within, overlap, parse_data
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.host import ProcessTable
 from engine.drivers.interfaces.runtime import Meter
@@ -64,6 +64,7 @@ from engine.planning.snapshot import (
     check_own_files,
     check_snapshot_name,
     data_in,
+    places_of,
     resolved,
     source_of,
     sources_of,
@@ -185,12 +186,43 @@ class SnapshotOperations:
                     above[other.container_id] = other
         return list(above.values())
 
-    async def _check_closed(self, state: ContainerState, folder: str) -> None:
-        """Raise Rejected if a container would go on with files of a folder that a restore replaces."""
+    async def _check_closed(self, state: ContainerState, restored: str) -> None:
+        """Raise Rejected if a container would go on with replaced files. `restored` is a path in the container."""
         pids = await self._meter.processes(state.container_id) if state.alive else ()
-        if path := await self._processes.file_in_use(pids, folder):
+        if path := await self._processes.file_in_use(pids, restored):
             problem = f"container {state.name} has {printable(path)} mapped or open for writing"
             raise Rejected(Reason.CONFLICT, f"{problem}: {how_to_stop(state)}")
+
+    async def find_companion(self, file: SingleFile) -> str:
+        """Return why a single file alone is not the data of a running container, with the remedy; "" if it is.
+
+        A database keeps its latest rows in a file beside its main one, whose name begins with the same name. If only
+        the main file is bound, that *companion* lies in the container's own layer, and is in no snapshot.
+        """
+        views = self._store.views
+        for state in (state for state in views.containers if state.alive):
+            for point in state.mounts:
+                if not point.rw or not any(data.name == file.name for data in places_of(state, point, views)):
+                    continue
+                shared = [Folder(other.destination) for other in state.mounts if source_of(other, views)]
+                pids = await self._meter.processes(state.container_id)
+                for path in await self._processes.files_being_written(pids, point.destination):
+                    folder = posixpath.dirname(point.destination)
+                    is_shared = any(is_within(Folder(path), destination) for destination in shared)
+                    if posixpath.dirname(path) == folder and not is_shared:
+                        return printable(
+                            f"{state.name} also writes {path}, which is only in the container. Bind the folder instead "
+                            f"of the file: stop {state.name}, run `docker cp -a {state.name}:{folder} NEW_FOLDER`, and "
+                            f"mount NEW_FOLDER at {folder}"
+                        )
+        return ""
+
+    async def check_no_companions(self, sources: Iterable[VolumeState | Folder]) -> None:
+        """Raise Rejected if one of the sources is a single file whose snapshot would lack a part of its data."""
+        for source in sources:
+            found = await self._identified(source)
+            if isinstance(found, SingleFile) and (problem := await self.find_companion(found)):
+                raise Rejected(Reason.CONFLICT, f"file {found.name} cannot have snapshots: {problem}")
 
     async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
         """Yield a line of JSON for each file that has changed since a snapshot."""
@@ -494,14 +526,16 @@ class SnapshotOperations:
             yield root.tobuf() + bytes(2 * tarfile.BLOCKSIZE)
 
         source = await self._identified(source)
+        if isinstance(source, SingleFile):
+            raise Rejected(Reason.INVALID, f"{source.name} is a single file, which a restore cannot remove")
         await self.unpack({".": self._request(f"{source.name}@{name}", source, source, terms)}, archive(), cause)
 
-    async def make_folder(self, path: str) -> Folder:
-        """Return the host folder at `path` as the target of an import.
+    async def make_folder(self, target: Folder) -> Folder:
+        """Return the target of an import, which is a folder or a single file of the host, with its identity.
 
         It is created if missing, and refused unless empty.
         """
-        return await self._reactor.make_folder(path)
+        return await self._reactor.make_folder(target)
 
     async def require_disks(self) -> None:
         """Raise MissingDiskError if the disk that stores the snapshots is missing.
@@ -556,6 +590,7 @@ class SnapshotOperations:
             limit=limit,
             keep_for_ns=terms.keep_for_ns,
             identity=identity,
+            is_file=isinstance(settings.data if isinstance(settings, SnapshotState) else settings, SingleFile),
             project=terms.project,
         )
         return CreateSnapshot(reference=reference, at=self._store.clock.now_ns(), spec=spec)
@@ -585,7 +620,9 @@ class SnapshotOperations:
         if await self.existing([folder], required=[folder.name]) != [folder]:
             reason = "it was removed or created again, or its file system is not mounted"
             remedy = "Mount that, or unpack `docker snapshot export` of the snapshot in a new folder with `tar -x`"
-            raise Rejected(Reason.CONFLICT, f"folder {folder.name} is not the one of the snapshot: {reason}. {remedy}")
+            raise Rejected(
+                Reason.CONFLICT, f"{folder.kind} {folder.name} is not the one of the snapshot: {reason}. {remedy}"
+            )
 
     def _check_sources(self, sources: Iterable[_Source]) -> None:
         """Raise Rejected if one was removed, because its files may have been deleted while they were read."""

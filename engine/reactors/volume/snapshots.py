@@ -180,8 +180,8 @@ class SnapshotReactor:
             return [f"{problem}. If they had an owner outside the engine's user namespace, check it after the restore"]
         return []
 
-    async def make_folder(self, path: str) -> Folder:
-        return await self._files.make_folder(path)
+    async def make_folder(self, target: Folder) -> Folder:
+        return await self._files.make_folder(target)
 
     def _dispatch(self, tasks: KeyedTasks, state: SnapshotState, correlation: str) -> None:
         if state.status in (SnapshotStatus.ABSENT, SnapshotStatus.READY) and not state.awaits_release:

@@ -57,6 +57,21 @@ def test_a_folder_is_consistent_with_the_volumes_of_its_container(engine: Engine
     assert (config / "count").read_text() == last
 
 
+def test_a_single_file_has_snapshots_unless_its_container_writes_beside_it(engine: Engine, config: Path) -> None:
+    file = config / "rows.db"
+    file.write_text("rows")
+    script = "exec 3>/tmp/rows.db-wal; touch /dev/ready; exec sleep 1000"
+    engine.cli("run", "-d", "--name", "db", "-v", f"{file}:/tmp/rows.db", "busybox", "sh", "-c", script)
+    engine.cli("exec", "db", "sh", "-c", "until [ -e /dev/ready ]; do sleep 0.1; done")
+    assert "db also writes /tmp/rows.db-wal" in refusal(engine, "POST", f"/snapshots/create?of={file}")
+
+    engine.cli("kill", "db")
+    assert "aux" in result_of(engine, f"/snapshots/create?of={file}&name=one")
+    file.write_text("damaged")
+    assert "aux" in result_of(engine, "/snapshots/restore?snapshot=@one")
+    assert file.read_text() == "rows"
+
+
 @pytest.mark.slow
 def test_unsupported_folder_snapshots_are_refused(engine: Engine, config: Path) -> None:
     bind = {"type": "none", "o": "bind", "device": str(config)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Data, Folder
+from engine.aggregates.values.volume.folders import Data, Folder, SingleFile
 from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
@@ -58,8 +58,8 @@ class SimulatedSnapshotFiles(Part):
         await self.perform("archive snapshot", lambda: list(map(self._require, snapshot_ids.values())))
         yield b""
 
-    async def make_folder(self, path: str) -> Folder:
-        return await self.find_folder(path)
+    async def make_folder(self, target: Folder) -> Folder:
+        return await self.find_folder(target.name)
 
     async def changes(
         self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
@@ -69,7 +69,7 @@ class SimulatedSnapshotFiles(Part):
 
     async def find_folder(self, path: str) -> Folder:
         if identity := await self.perform("find folder", lambda: self.machine.folder_identities.get(path, "1")):
-            return Folder(path, identity)
+            return SingleFile(path, identity) if path in self.machine.single_files else Folder(path, identity)
         raise DriverError("cannot open folder", "no such file or directory", kind=ErrorKind.NOT_FOUND)
 
     async def kind_of(self, path: str) -> PathKind:

@@ -308,8 +308,11 @@ class SimulatedProcessTable(Part):
             port for process in processes for port, wait_s in process.ports.items() if now >= process.began + wait_s
         )
 
-    async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
-        return min((path for path in self.machine.open_files if path.startswith(f"{folder}/")), default="")
+    async def file_in_use(self, pids: Sequence[int], place: str) -> str:
+        return min((path for path in self.machine.open_files if f"{path}/".startswith(f"{place}/")), default="")
+
+    async def files_being_written(self, pids: Sequence[int], prefix: str) -> Sequence[str]:
+        return sorted(path for path in self.machine.open_files if path.startswith(prefix))
 
     async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
         return False

@@ -1,4 +1,4 @@
-"""The two kinds of data that can have snapshots: volumes, and folders of the host.
+"""The two kinds of data that can have snapshots: volumes, and folders or single files of the host.
 
 Requests and events name either kind with a single string: a volume's name or an absolute path. `parse_data` turns that
 string into a `Volume` or a `Folder`.
@@ -34,12 +34,24 @@ class Folder(msgspec.Struct, frozen=True):
     identity: str = ""
 
 
+class SingleFile(Folder, frozen=True):
+    """A regular file of the host that containers use as a bind mount.
+
+    Its snapshot is that of a folder with only this file. Editors replace a file when they save it, so its `identity` is
+    that of the directory in which it lies.
+    """
+
+    kind: ClassVar[str] = "file"
+
+
 Data = Volume | Folder
 
 
-def parse_data(name: str, identity: str = "") -> Data:
-    """Return a folder for a name that begins with a slash, and otherwise a volume."""
-    return Folder(name, identity) if name.startswith("/") else Volume(VolumeName(name))
+def parse_data(name: str, identity: str = "", *, is_file: bool = False) -> Data:
+    """Return a folder or a single file for a name that begins with a slash, and otherwise a volume."""
+    if not name.startswith("/"):
+        return Volume(VolumeName(name))
+    return SingleFile(name, identity) if is_file else Folder(name, identity)
 
 
 def is_within(data: Data, outer: Data) -> bool:

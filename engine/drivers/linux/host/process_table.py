@@ -35,6 +35,7 @@ OUTPUT_BYTES_MAX = 16 << 20
 PORT_TIMEOUT_S = 2.0
 _TCP_LISTEN = "0A"
 _LISTENERS_MAX = 1 << 17
+_FILES_MAX = 100
 _NAMESPACE_PROBES_MAX = 3
 """One process shows all sockets of its namespace, unless it has just ended."""
 _COMMON_FDINFO_LINES = 4
@@ -73,13 +74,21 @@ class ProcessTable:
     async def signal_behind_shell(self, first_pid: int, pids: Sequence[int], signal: int) -> None:
         await trio.to_thread.run_sync(shells.signal_programs, first_pid, pids, signal, limiter=self._listings)
 
-    async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
-        prefix = f"{folder.rstrip('/')}/"
-        paths = (path for pid in pids for path in _files_in_use(pid) if path.startswith(prefix))
+    async def file_in_use(self, pids: Sequence[int], place: str) -> str:
+        prefix = f"{place.rstrip('/')}/"
+        paths = (path for pid in pids for path in _files_in_use(pid) if f"{path}/".startswith(prefix))
         try:
             return await trio.to_thread.run_sync(next, paths, "", limiter=self._listings)
         except OSError as error:
             raise DriverError("restore folder", f"cannot list the open files of a container: {error}") from error
+
+    async def files_being_written(self, pids: Sequence[int], prefix: str) -> Sequence[str]:
+        opened = (path for pid in pids for path in listing.read_each(f"/proc/{pid}/fd", _path_if_writable))
+        paths = (path for path in opened if path.startswith(prefix) and not path.endswith(" (deleted)"))
+        try:
+            return await trio.to_thread.run_sync(list, islice(paths, _FILES_MAX), limiter=self._listings)
+        except OSError as error:
+            raise DriverError("snapshot", f"cannot list the open files of a container: {error}") from error
 
     async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
         try:

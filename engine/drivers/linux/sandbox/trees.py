@@ -54,6 +54,7 @@ class Overlay(msgspec.Struct, frozen=True):
         upper: Makes the overlay writable, together with `work`.
         volatile: Never sync the upper directory.
         subpath: The path to show below the merged root, as in `Bind`.
+        target: As in `Bind`.
     """
 
     lowers: tuple[str, ...]
@@ -61,6 +62,7 @@ class Overlay(msgspec.Struct, frozen=True):
     work: str = ""
     volatile: bool = False
     subpath: str = ""
+    target: str = ""
 
 
 Mounted = Bind | Overlay

@@ -17,9 +17,10 @@ from pathlib import Path
 import msgspec
 
 from engine.aggregates.values.container.compose import SERVICE_LABEL
+from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.volume import DockerUse
 from engine.drivers.linux.host import listing, user_paths
-from engine.drivers.linux.volume.folders import is_system_directory
+from engine.drivers.linux.volume.folders import is_system_path
 from engine.lib.errors import DriverError
 from engine.lib.files import exists, is_directory
 from engine.lib.gocompat import regexp
@@ -138,7 +139,7 @@ def _device(data_root: Path, volume: str) -> str:
 
 def _identity(path: str) -> tuple[int, int] | None:
     """Return the device and inode of a folder; None for a system directory, and for anything but a folder."""
-    if not is_directory(path) or is_system_directory(os.path.realpath(path)):
+    if not is_directory(path) or is_system_path(Folder(os.path.realpath(path))):
         return None
     status = os.stat(path)
     return status.st_dev, status.st_ino

@@ -1,6 +1,6 @@
-"""Decides which folders of the host can have snapshots. A restore overwrites them as root, so this errs on refusal.
+"""Decides which folders and single files of the host can have snapshots.
 
-The functions block, and raise DriverError and OSError.
+A restore overwrites them as root, so this errs on refusal. The functions block, and raise DriverError and OSError.
 """
 
 from __future__ import annotations
@@ -11,82 +11,121 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import PurePath
 
-from engine.aggregates.values.volume.folders import Folder, is_within, overlap
+from engine.aggregates.values.volume.folders import Folder, SingleFile, is_within, overlap
 from engine.drivers.interfaces.snapshots import PathKind
 from engine.drivers.linux import libc, mountinfo
 from engine.drivers.linux.host.user_paths import mount_points, trigger_automount
 from engine.drivers.linux.supervisor.kernel import open_without_links
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import is_directory
+from engine.lib.files import closing_fd, exists, is_file
 
 _SYSTEM_TREES = """
-    /bin /boot /dev /efi /etc /lib /lib32 /lib64 /libx32 /nix /proc /root/.ssh /run /sbin /snap /sys /usr
-    /var/lib/apt /var/lib/containerd /var/lib/docker /var/lib/dpkg /var/lib/rpm /var/lib/systemd /var/spool/cron
+    /bin /boot /dev /efi /lib /lib32 /lib64 /libx32 /nix /proc /root/.ssh /run /sbin /snap /sys /usr
+    /etc/cron.d /etc/cron.daily /etc/cron.hourly /etc/cron.monthly /etc/cron.weekly /etc/cron.yearly
+    /etc/ishmael /etc/pam.d /etc/restic /etc/ssh /etc/ssl /etc/sudoers.d /etc/systemd
+    /var/lib/apt /var/lib/containerd /var/lib/docker /var/lib/dpkg /var/lib/rpm /var/lib/systemd /var/log/journal
+    /var/spool/cron
 """.split()
 """Refused with all that is below and above them."""
-_SYSTEM_DIRECTORIES = "/home /media /mnt /opt /srv /tmp /var/cache /var/home /var/log /var/tmp".split()
+_REMOVABLE_DISKS = "/run/media"
+_SYSTEM_DIRECTORIES = [
+    _REMOVABLE_DISKS,
+    *"/home /media /mnt /opt /srv /tmp /var/cache /var/home /var/log /var/tmp".split(),
+]
+"""Refused themselves. What lies in them is ordinary data."""
 
 
 def find_folder(path: str, roots: Sequence[str]) -> Folder:
-    """Return the folder at a normalized path, if it can have snapshots. `roots` are the engine's directories."""
-    _check_place(path, roots)
+    """Return the folder or the single file at a normalized path, if it can have snapshots.
+
+    `roots` are the engine's directories.
+    """
+    _check_place(Folder(path), roots)
     trigger_automount(path)
     status = os.lstat(path)
-    if not is_directory(path):
-        raise _refusal(path, "it is not a directory")
+    if stat.S_ISREG(status.st_mode):
+        _check_place(SingleFile(path), roots)
+        return SingleFile(path, _identity_of(os.path.dirname(path)))
+    if not stat.S_ISDIR(status.st_mode):
+        raise _refusal(Folder(path), "it is neither a directory nor a regular file")
     for protected in map(PurePath, (*roots, *_SYSTEM_TREES, *_SYSTEM_DIRECTORIES)):
         for other in (protected, *protected.parents):
             with suppress(OSError):
                 if os.path.samestat(status, os.stat(other)):
-                    raise _refusal(path, f"it is the same directory as {other}")
+                    raise _refusal(Folder(path), f"it is the same directory as {other}")
     if below := next((at for at in mount_points() if at != path and is_within(Folder(at), Folder(path))), None):
-        raise _refusal(path, f"another file system is mounted at {below}")
-    identity = libc.identity_of(path)
-    return Folder(path, f"{identity} on {_file_system(path, status.st_dev)}" if identity.isdigit() else identity)
+        raise _refusal(Folder(path), f"another file system is mounted at {below}")
+    return Folder(path, _identity_of(path))
 
 
 def kind_of(path: str, roots: Sequence[str]) -> PathKind:
     """Return what a normalized path leads to. `roots` are the engine's directories."""
     real_path = os.path.realpath(path)
     is_of_engine = any(is_within(Folder(real_path), Folder(root)) for root in map(os.path.realpath, roots))
-    if is_system_directory(path) or is_system_directory(real_path) or is_of_engine:
+    if is_system_path(Folder(path)) or is_system_path(Folder(real_path)) or is_of_engine:
         return PathKind.SYSTEM
     try:
         trigger_automount(path)
-        return PathKind.FOLDER if stat.S_ISDIR(os.stat(path).st_mode) else PathKind.FILE
+        if stat.S_ISDIR(os.stat(path).st_mode):
+            return PathKind.FOLDER
+        return PathKind.SYSTEM if is_system_path(SingleFile(real_path)) else PathKind.FILE
     except (FileNotFoundError, NotADirectoryError):
         return PathKind.MISSING
 
 
-def make_folder(path: str, roots: Sequence[str]) -> Folder:
+def make_folder(target: Folder, roots: Sequence[str]) -> Folder:
     """Like `find_folder`, but create it in its parent if it is missing, and refuse it unless it is empty."""
-    _check_place(path, roots)
-    parent = open_without_links(os.fsencode(os.path.dirname(path)))
+    _check_place(target, roots)
+    parent_path, name = os.path.split(target.name)
+    with closing_fd(open_without_links(os.fsencode(parent_path))) as parent, suppress(FileExistsError):
+        if isinstance(target, SingleFile):
+            os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=parent))
+        else:
+            os.mkdir(name, 0o755, dir_fd=parent)
+    found = find_folder(target.name, roots)
+    if found.kind != target.kind:
+        raise DriverError("snapshot", f"{found.name} is a {found.kind}, not a {target.kind}", kind=ErrorKind.INVALID)
+    if not is_empty(found.name):
+        raise DriverError("snapshot", f"{found.kind} {found.name} is not empty", kind=ErrorKind.INVALID)
+    return found
+
+
+def is_empty(path: str) -> bool:
+    """Return whether a directory has no entries, a regular file has no bytes, or there is nothing at a path."""
     try:
-        with suppress(FileExistsError):
-            os.mkdir(os.path.basename(path), 0o755, dir_fd=parent)
-    finally:
-        os.close(parent)
-    folder = find_folder(path, roots)
-    with os.scandir(path) as entries:
-        if any(entries):
-            raise DriverError("snapshot", f"folder {path} is not empty", kind=ErrorKind.INVALID)
-    return folder
+        with os.scandir(path) as entries:
+            return next(entries, None) is None
+    except FileNotFoundError:
+        return True
+    except NotADirectoryError:
+        return not exists(path) or (is_file(path) and os.stat(path).st_size == 0)
 
 
-def is_system_directory(path: str) -> bool:
-    """Return whether a normalized path belongs to the host's system, and not to one application."""
-    return path in _SYSTEM_DIRECTORIES or any(overlap(Folder(path), Folder(tree)) for tree in _SYSTEM_TREES)
+def is_system_path(place: Folder) -> bool:
+    """Return whether a folder or a single file belongs to the host's system, and not to one application.
+
+    Applications keep their data in folders below /etc too, but the files that lie directly in /etc are the system's.
+    """
+    if place.name in _SYSTEM_DIRECTORIES or (isinstance(place, SingleFile) and os.path.dirname(place.name) == "/etc"):
+        return True
+    if is_within(place, Folder(_REMOVABLE_DISKS)):
+        return False
+    return any(overlap(place, Folder(tree)) for tree in _SYSTEM_TREES)
 
 
-def _check_place(path: str, roots: Sequence[str]) -> None:
+def _check_place(place: Folder, roots: Sequence[str]) -> None:
     """Refuse a path for where it leads. It need not exist."""
-    if is_system_directory(path):
-        raise _refusal(path, "it is a system directory")
-    if (real_path := os.path.realpath(path)) != path:
-        raise _refusal(path, f"its path has a symbolic link; if you mean {real_path}, use that path")
-    if root := next((root for root in map(os.path.realpath, roots) if overlap(Folder(path), Folder(root))), None):
-        raise _refusal(path, f"it overlaps the engine's directory {root}")
+    if is_system_path(place):
+        raise _refusal(place, "it is a system file" if isinstance(place, SingleFile) else "it is a system directory")
+    if (real_path := os.path.realpath(place.name)) != place.name:
+        raise _refusal(place, f"its path has a symbolic link; if you mean {real_path}, use that path")
+    if root := next((root for root in map(os.path.realpath, roots) if overlap(place, Folder(root))), None):
+        raise _refusal(place, f"it overlaps the engine's directory {root}")
+
+
+def _identity_of(directory: str) -> str:
+    identity = libc.identity_of(directory)
+    return f"{identity} on {_file_system(directory, os.lstat(directory).st_dev)}" if identity.isdigit() else identity
 
 
 def _file_system(path: str, device: int) -> str:
@@ -96,5 +135,5 @@ def _file_system(path: str, device: int) -> str:
     return str((source.startswith("/dev/") and os.statvfs(path).f_fsid) or source)
 
 
-def _refusal(path: str, reason: str) -> DriverError:
-    return DriverError("snapshot", f"folder {path} cannot have snapshots: {reason}", kind=ErrorKind.INVALID)
+def _refusal(place: Folder, reason: str) -> DriverError:
+    return DriverError("snapshot", f"{place.kind} {place.name} cannot have snapshots: {reason}", kind=ErrorKind.INVALID)

@@ -23,11 +23,12 @@ from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Data, Folder, is_within
+from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, is_within
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
 from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
 from engine.drivers.linux import libc
@@ -36,7 +37,7 @@ from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.host.process_table import inodes_with_direct_writers
 from engine.drivers.linux.host.superblocks import superblock_ids
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
-from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
+from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay, encode_id_map
 from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
@@ -60,7 +61,7 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
-from engine.drivers.linux.volume.folders import find_folder, kind_of, make_folder
+from engine.drivers.linux.volume.folders import find_folder, is_empty, kind_of, make_folder
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.disk_thread import on_disk
@@ -107,9 +108,9 @@ class LinuxSnapshotFiles:
         with as_driver_error("cannot open folder"):
             return await user_paths.access(path, functools.partial(find_folder, path, self._roots))
 
-    async def make_folder(self, path: str) -> Folder:
-        with as_driver_error(f"{path}: cannot create folder"):
-            return await user_paths.access(path, functools.partial(make_folder, path, self._roots))
+    async def make_folder(self, target: Folder) -> Folder:
+        with as_driver_error(f"{target.name}: cannot create {target.kind}"):
+            return await user_paths.access(target.name, functools.partial(make_folder, target, self._roots))
 
     async def kind_of(self, path: str) -> PathKind:
         with as_driver_error("cannot examine a bind"):
@@ -166,13 +167,9 @@ class LinuxSnapshotFiles:
         return await trio.to_thread.run_sync(user_paths.remote_type, path)
 
     async def is_empty(self, data: Data) -> bool:
-        def is_empty() -> bool:
-            with os.scandir(path) as entries:
-                return next(entries, None) is None
-
         path = self._tree(data if isinstance(data, Folder) else data.name).source
         with as_driver_error("list folder"):
-            return await user_paths.access(path, is_empty)
+            return await user_paths.access(path, functools.partial(is_empty, path))
 
     async def real_path(self, path: str) -> str:
         try:
@@ -323,16 +320,21 @@ class LinuxSnapshotFiles:
 
     def _trees(
         self, copy: TreeCopy, target: str
-    ) -> tuple[Mounted, Mounted, FolderFields | None, SharingFields[Mounted] | None]:
+    ) -> tuple[Mounted, Mounted, FolderFields[Mounted] | None, SharingFields[Mounted] | None]:
         if copy.source is None:
             return self._files(copy.from_snapshot_id), Bind(target, writable=True), None, None
         if copy.is_for_swap:
             return self._tree(copy.source), Bind(target, writable=True), None, None
-        folder = None
+        source: Mounted = self._tree(copy.source)
+        file = folder = None
+        if isinstance(copy.source, SingleFile):  # The worker copies an empty directory in which only this is mounted.
+            source = Overlay((), target=f"/files/{copy.snapshot_id}")
+            file = replace(self._tree(copy.source), target=f"{source.target}/{os.path.basename(copy.source.name)}")
         if isinstance(copy.source, Folder):
-            folder = FolderFields(
+            folder = FolderFields[Mounted](
                 path=copy.source.name,
                 identity=copy.source.identity,
+                file=file,
                 limit_bytes=None if copy.has_any_size else self._folder_bytes_max,
                 left_out=list(copy.left_out),
             )
@@ -344,7 +346,7 @@ class LinuxSnapshotFiles:
             versions=new_output_file(self._versions(copy.snapshot_id).source),
             previous=(self._files(previous, parent), self._versions(previous)) if previous else None,
         )
-        return self._tree(copy.source), Bind(target, writable=True, shared_parent=parent), folder, sharing
+        return source, Bind(target, writable=True, shared_parent=parent), folder, sharing
 
     def _comparison(
         self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = (), *, writable: bool = False
@@ -354,6 +356,7 @@ class LinuxSnapshotFiles:
             "versions": self._versions(snapshot_id),
             "present": self._tree(present, writable=writable),
             "identity": present.identity if isinstance(present, Folder) else "",
+            "is_file": isinstance(present, SingleFile),
             "left_out": list(left_out),
             "boot_id": self._boot_id,
             "superblock_ids": _superblock_ids(),

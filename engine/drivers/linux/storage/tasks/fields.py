@@ -476,18 +476,20 @@ class CompleteLayerFields(ImportTreeFields[Tree], Generic[Tree]):
     image: Tree
 
 
-class FolderFields(TypedDict):
+class FolderFields(TypedDict, Generic[Tree]):
     """What the snapshot of a folder needs besides its source and its target.
 
     Attributes:
         path: The folder's path on the host, for messages.
         identity: What `libc.identity_of` must return for it, possibly followed by ` on ` and its file system.
+        file: A single file, mounted in the source, which is otherwise empty. Its identity is not checked.
         limit_bytes: The disk space that its files may take; None for any amount.
         left_out: The paths in the folder that are not copied, such as `/media`.
     """
 
     path: str
     identity: str
+    file: Tree | None
     limit_bytes: int | None
     left_out: list[str]
 
@@ -523,7 +525,7 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
         superblock_ids: See the function of this name. A single disk can lose its power too.
     """
 
-    trees: list[tuple[Tree, Tree, FolderFields | None, SharingFields[Tree] | None]]
+    trees: list[tuple[Tree, Tree, FolderFields[Tree] | None, SharingFields[Tree] | None]]
     live: DirectWriters | None
     room_bytes: int
     has_reflinks: bool
@@ -532,12 +534,16 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
 
 
 class RevertFields(TypedDict, Generic[Tree]):
-    """A snapshot with its list of versions, if any, and the present tree. `FolderFields` describes the others."""
+    """A snapshot with its list of versions, if any, and the present tree. `FolderFields` describes the others.
+
+    With `is_file`, the present tree is a single file, and the snapshot is a directory with that file.
+    """
 
     snapshot: Tree
     versions: Tree
     present: Tree
     identity: str
+    is_file: bool
     left_out: list[str]
     boot_id: str
     superblock_ids: dict[str, int]

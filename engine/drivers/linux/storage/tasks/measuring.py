@@ -11,7 +11,7 @@ from engine.drivers.linux.storage.tasks.fields import DiffFields, MeasureFields
 from engine.drivers.linux.storage.tree.comparison import changed_size
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import DirectoryMovedError, entries_below
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, is_file
 
 _BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
@@ -33,11 +33,16 @@ def _measured(tree: str | DiffFields[str], left_out: list[str], *, allocated: bo
 
 
 def tree_size(path: str, left_out: Iterable[str] = (), *, allocated: bool = False) -> int:
-    """Return the total size of a tree's files in bytes, counting hard links once; 0 if the tree is missing."""
+    """Return the total size of a tree's files in bytes, counting hard links once; 0 if the tree is missing.
+
+    The tree may be a single file.
+    """
     try:
         root = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError:
         return 0
+    except NotADirectoryError:
+        return _bytes_of(os.stat(path), allocated=allocated) if is_file(path) else 0
     with closing_fd(root):
         return _size_of(root, frozenset(map(os.fsencode, left_out)), allocated=allocated)
 
@@ -50,5 +55,9 @@ def _size_of(root: int, left_out: Collection[bytes] = (), *, allocated: bool) ->
             if not stat.S_ISDIR(status.st_mode) and (status.st_nlink == 1 or seen.get(inode_of(status)) is None):
                 if status.st_nlink > 1:
                     seen[inode_of(status)] = b""
-                total += status.st_blocks * _BLOCK_BYTES if allocated else status.st_size
+                total += _bytes_of(status, allocated=allocated)
     return total
+
+
+def _bytes_of(status: os.stat_result, *, allocated: bool) -> int:
+    return status.st_blocks * _BLOCK_BYTES if allocated else status.st_size

@@ -33,7 +33,8 @@ from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, PreviousCopy, opened
 from engine.drivers.linux.storage.tree.rehearsing import find_file_of_nobody, rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
-from engine.lib.files import exists
+from engine.drivers.linux.storage.tree.single_files import file_changes, rehearse_file, revert_file
+from engine.lib.files import exists, is_file
 
 _PROGRESS_STEP_BYTES = 8 << 20
 _NAMED_FILES_MAX = 100
@@ -64,7 +65,7 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             previous = None
             heading = _heading(fields, source)
             if folder is not None:
-                _check_identity(source, folder["identity"])
+                _check_source(source, folder)
             if sharing and sharing["previous"] and (lines := _read_versions(files, sharing["previous"][1])):
                 previous = PreviousCopy(sharing["previous"][0], lines, lines.readline() == heading)
             takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
@@ -99,6 +100,13 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
     return sizes
 
 
+def _check_source(source: str, folder: FolderFields[str]) -> None:
+    if folder["file"] is None:
+        _check_identity(source, folder["identity"])
+    elif not is_file(folder["file"]):
+        raise TaskError("invalid", f"{folder['path']} is no longer a regular file")
+
+
 def _read_direct_writers() -> DirectWriters | None:
     """Wait for the next line of stdin, and return None at its end."""
     with open(0, "rb", closefd=False) as lines:  # The engine sends no further line before the next report.
@@ -106,7 +114,7 @@ def _read_direct_writers() -> DirectWriters | None:
     return writers
 
 
-def _check_limits(folder: FolderFields | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
+def _check_limits(folder: FolderFields[str] | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
     if folder is not None and folder["limit_bytes"] is not None and size_bytes > folder["limit_bytes"]:
         amounts = f"{size_bytes >> 20} MiB or more, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
         raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
@@ -121,6 +129,9 @@ def _free_bytes(directory: str) -> int:
 
 def restore_folder(fields: RevertFields[str]) -> None:
     """Make a folder equal to its snapshot, and sync it."""
+    if fields["is_file"]:
+        revert_file(fields["snapshot"], fields["present"])
+        return
     if fields["identity"]:  # A volume has none.
         _check_identity(fields["present"], fields["identity"])
     with ExitStack() as files:
@@ -132,6 +143,9 @@ def restore_folder(fields: RevertFields[str]) -> None:
 
 def rehearse_restore(fields: RevertFields[str]) -> None:
     """Fail if the file system would refuse what `restore_folder` does."""
+    if fields["is_file"]:
+        rehearse_file(fields["snapshot"], fields["present"])
+        return
     if fields["identity"]:  # A volume has none.
         _check_identity(fields["present"], fields["identity"])
     rehearse(fields["snapshot"], fields["present"], fields["left_out"])
@@ -146,8 +160,11 @@ def find_unknown_owner(fields: TreeFields[str]) -> str:
 def list_changes(fields: RevertFields[str]) -> None:
     """Write a line of JSON to stdout for each entry that has changed since a snapshot."""
     with ExitStack() as files, open(1, "w", closefd=False) as output:
-        reversion = _reversion(files, fields)
-        for kind, path in reversion.changes():
+        if fields["is_file"]:
+            changes = file_changes(fields["snapshot"], fields["present"])
+        else:
+            changes = _reversion(files, fields).changes()
+        for kind, path in changes:
             print(json.dumps({"Kind": kind, "Path": path.decode(errors="backslashreplace")}), file=output)
 
 

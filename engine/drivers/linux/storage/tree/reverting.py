@@ -95,24 +95,30 @@ class Reversion(Mirror):
             return False
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
-        """Set only what differs, because a share may refuse even a call that would change nothing."""
-        if stat.S_ISLNK(status.st_mode) and not self._links_have_attributes:
-            return
-        path = f"/proc/self/fd/{target}"
-        set_owner_and_mode(target, owner_of(status), stat.S_IMODE(status.st_mode))
-        if (present := _xattrs(target)) != _xattrs(source):
-            for name in present:  # All of them, because old and new values may not fit side by side.
-                os.removexattr(path, name)
-            copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
-        if acl := _acl_to_restore(source, target):
-            os.setxattr(path, NFS4_ACL_XATTR, acl)
-        if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
-            try:
-                os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-            except PermissionError:
-                # Only the owner may set a time. That of a directory only tells that its entries have changed.
-                if not stat.S_ISDIR(status.st_mode):
-                    raise
+        if self._links_have_attributes or not stat.S_ISLNK(status.st_mode):
+            revert_attributes(source, target, status)
+
+
+def revert_attributes(source: int, target: int, status: os.stat_result) -> None:
+    """Give an open entry the attributes of its copy `source`, whose status is `status`.
+
+    Only what differs is set, because a share may refuse even a call that would change nothing.
+    """
+    path = f"/proc/self/fd/{target}"
+    set_owner_and_mode(target, owner_of(status), stat.S_IMODE(status.st_mode))
+    if (present := _xattrs(target)) != _xattrs(source):
+        for name in present:  # All of them, because old and new values may not fit side by side.
+            os.removexattr(path, name)
+        copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
+    if acl := _acl_to_restore(source, target):
+        os.setxattr(path, NFS4_ACL_XATTR, acl)
+    if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
+        try:
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        except PermissionError:
+            # Only the owner may set a time. That of a directory only tells that its entries have changed.
+            if not stat.S_ISDIR(status.st_mode):
+                raise
 
 
 def set_owner_and_mode(fd: int, owner: tuple[int, int] | None, mode: int | None) -> None:
@@ -133,7 +139,7 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
     """Return whether an entry has the same attributes and content in two directories."""
     with opened(name, snapshot, ENTRY) as before, opened(name, present, ENTRY) as now:
         status = os.fstat(before)
-        if _attributes(before) != _attributes(now) or status.st_size != os.fstat(now).st_size:
+        if attributes_of(before) != attributes_of(now) or status.st_size != os.fstat(now).st_size:
             return False
         if _acl_to_restore(before, now):
             return False
@@ -147,14 +153,15 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
 
 def _has_other_attributes(snapshot: int, present: int) -> bool:
     """Compare two directories without their times, which only tell that entries have changed."""
-    return _attributes(snapshot)[1:] != _attributes(present)[1:] or bool(_acl_to_restore(snapshot, present))
+    return attributes_of(snapshot)[1:] != attributes_of(present)[1:] or bool(_acl_to_restore(snapshot, present))
 
 
 def _acl_to_restore(snapshot: int, present: int) -> bytes | None:
     return nfs4_acl_to_restore(f"/proc/self/fd/{snapshot}", f"/proc/self/fd/{present}")
 
 
-def _attributes(fd: int) -> tuple[object, ...]:
+def attributes_of(fd: int) -> tuple[object, ...]:
+    """Return what a restore sets besides the content, beginning with the time of modification."""
     status = os.fstat(fd)
     return status.st_mtime_ns, status.st_mode, status.st_uid, status.st_gid, status.st_rdev, _xattrs(fd)
 
