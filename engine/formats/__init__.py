@@ -1,1 +1,1 @@
-"""Formats that other programs define: Dockerfiles, build graphs, the OCI runtime specification and bbolt. Pure."""
+"""Formats that the engine shares with other programs, such as Dockerfiles and the OCI runtime specification. Pure."""
