@@ -98,6 +98,7 @@ nav:
       - reference/replay.md
       - reference/config.md
       - reference/upgrades.md
+      - reference/project-data.md
       - reference/undo.md
       - reference/snapshots.md
       - reference/backups.md

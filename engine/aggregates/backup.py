@@ -60,6 +60,7 @@ class EndBackup(BackupCommand, frozen=True, kw_only=True):
     backup_id: str = ""
     failure: str = ""
     mount_points: MountPoints = msgspec.field(default_factory=dict)
+    undecided: tuple[str, ...] = ()
 
 
 class BeginRestore(BackupCommand, frozen=True, kw_only=True):
@@ -96,18 +97,20 @@ class BackupsWatched(Event, frozen=True, kw_only=True):
 
 
 class BackupSucceeded(Event, frozen=True, kw_only=True):
-    """A backup has been stored completely in the restic repository.
+    """A backup has been stored in the restic repository.
 
     Attributes:
         backup_id: The id of restic's snapshot of the backup's index.
         mount_points: The host's mount points at, above or below each saved folder. If one is gone, a later backup of
             that folder fails, unless it excludes the mount point.
+        undecided: What the backup lacks until the user has it copied or excludes it, each with these choices.
     """
 
     NAME: ClassVar[str] = "backup.succeeded"
     at: int
     backup_id: str
     mount_points: MountPoints = msgspec.field(default_factory=dict)
+    undecided: tuple[str, ...] = ()
 
 
 class BackupFailed(Event, frozen=True, kw_only=True):
@@ -145,6 +148,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     Attributes:
         backup_id: The id of the last backup that has succeeded.
+        undecided: What that backup lacks; see `BackupSucceeded`.
         failure: Why the last backup has failed, or "".
     """
 
@@ -154,6 +158,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     succeeded_at: int = 0
     backup_id: str = ""
     mount_points: MountPoints = msgspec.field(default_factory=dict)
+    undecided: tuple[str, ...] = ()
     failed_at: int = 0
     failure: str = ""
     restore: Restore | None = None
@@ -171,7 +176,7 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
         case BackupsWatched():
             return replace(state, every_ns=event.every_ns, watched_since=event.at)
         case BackupSucceeded():
-            succeeded = replace(state, succeeded_at=event.at, backup_id=event.backup_id)
+            succeeded = replace(state, succeeded_at=event.at, backup_id=event.backup_id, undecided=event.undecided)
             return replace(succeeded, mount_points=event.mount_points, failed_at=0, failure="")
         case BackupFailed():
             return replace(state, failed_at=event.at, failure=event.failure)
@@ -193,7 +198,14 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
         case EndBackup():
             if command.failure:
                 return (BackupFailed(at=command.at, failure=command.failure),)
-            return (BackupSucceeded(at=command.at, backup_id=command.backup_id, mount_points=command.mount_points),)
+            return (
+                BackupSucceeded(
+                    at=command.at,
+                    backup_id=command.backup_id,
+                    mount_points=command.mount_points,
+                    undecided=command.undecided,
+                ),
+            )
         case BeginRestore():
             is_repeated = state.restore is not None and state.restore.key == command.restore_key
             restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)

@@ -117,7 +117,7 @@ GROUPS = (
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
         "exec.kill drift.check upgrade.plan upgrade.continue upgrade.report "
-        "backup.continue backup.report backup.restore backup.finish "
+        "backup.report backup.restore backup.finish "
         "supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),

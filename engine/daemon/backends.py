@@ -20,7 +20,6 @@ from engine.daemon.reactors import Reactors
 from engine.drivers.interfaces.drivers import Drivers
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
-from engine.operations.backup.data import ProjectSnapshots
 from engine.operations.backup.runs import BackupRuns
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.connections import ContainerConnections
@@ -33,6 +32,9 @@ from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.project.mount_checks import MountChecks
+from engine.operations.project.snapshots import ProjectSnapshots
+from engine.operations.project.survey import ProjectSurveyor
 from engine.operations.refusals import Refusals
 from engine.operations.supervisor import SupervisorOperations
 from engine.operations.swarm.access import SwarmAccess, SwarmBackend
@@ -41,7 +43,6 @@ from engine.operations.upgrade.planner import UpgradePlanner
 from engine.operations.upgrade.rehearsal import RollbackRehearsal
 from engine.operations.upgrade.rollbacks import RollbackOperations
 from engine.operations.upgrade.runs import UpgradeRuns
-from engine.operations.upgrade.survey import DataSurvey
 from engine.operations.upgrade.tags import TagChecks
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.reactors.container.files.trees import ContainerTrees
@@ -119,10 +120,14 @@ def _volume_operations(store: StateStore, settings: LiveSettings, reactors: Reac
     )
 
 
+def _surveyor(store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors) -> ProjectSurveyor:
+    checks = MountChecks(store, drivers.snapshots, drivers.host_paths, drivers.process_table)
+    return ProjectSurveyor(store, settings, reactors.snapshot_operations, drivers.snapshots, drivers.host_paths, checks)
+
+
 def _backup_runs(store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors) -> BackupRuns:
     snapshots = reactors.snapshot_operations
-    survey = DataSurvey(store, settings, snapshots, drivers.snapshots)
-    projects = ProjectSnapshots(store, survey, snapshots, drivers.snapshots, drivers.process_table)
+    projects = ProjectSnapshots(store, _surveyor(store, settings, drivers, reactors), snapshots)
     return BackupRuns(store, projects, snapshots, drivers.snapshots)
 
 
@@ -135,8 +140,8 @@ def _upgrades_and_rollbacks(
     observer = reactors.project_observer
     sessions = reactors.upgrade_sessions
     rehearsal = RollbackRehearsal(store, undo, snapshots, images.enforcer, reactors.retention, reactors.host_checks)
-    survey = DataSurvey(store, settings, snapshots, drivers.snapshots)
-    planner = UpgradePlanner(store, settings, observer, survey, rehearsal, snapshots, images.configs)
+    surveyor = _surveyor(store, settings, drivers, reactors)
+    planner = UpgradePlanner(store, settings, observer, surveyor, rehearsal, snapshots, images.configs)
     tags = TagChecks(store, images.queries, images.enforcer)
     removals = ImageRemovals(store, images, reactors.retention, reactors.dry_runs)
     return (

@@ -89,6 +89,13 @@ def failure_of_restore(state: SnapshotState) -> tuple[str, str]:
     )
 
 
+def restores(snapshot: SnapshotState, name: str) -> bool:
+    """Return whether the restore of a snapshot overwrites a volume, or what is at a path."""
+    data = parse_data(name)
+    left_out = (Folder(snapshot.volume + path) for path in snapshot.spec.left_out)
+    return is_within(data, snapshot.data) and not any(is_within(data, folder) for folder in left_out)
+
+
 def volume_for(snapshot: SnapshotState, now_ns: int) -> CreateVolume:
     """Return the command with which a restore creates a missing volume."""
     return CreateVolume(

@@ -40,11 +40,6 @@ def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
 
         return await progress_stream(produce)
 
-    @routes.post("/backups/<name>/continue")
-    async def resume(name: str) -> Response:
-        runs.resume(name, Query.of(request).text("run"))
-        return empty()
-
     @routes.post("/backups/<name>/report")
     async def report(name: str) -> Response:
         check_project_name(name)
@@ -54,10 +49,10 @@ def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
     @routes.post("/backups/<name>/check")
     async def check(name: str) -> Response:
         body = await decode_body(request, _RestoreBody)
-        kinds = await runs.kinds(list(map(normalized, body.paths)))
+        system_paths = await runs.system_paths(list(map(normalized, body.paths)))
         restore = store.log.state(BACKUP, name).restore or Restore(key="")
         unfinished = {"Key": restore.key, "Folders": restore.folders, "HasData": restore.has_data}
-        return json_response({"Kinds": kinds, **unfinished})
+        return json_response({"SystemPaths": system_paths, **unfinished})
 
     @routes.post("/backups/<name>/restore")
     async def begin_restore(name: str) -> Response:

@@ -21,9 +21,11 @@ from engine.api.params import Query, cause_of
 from engine.api.serializers.times import rfc3339_nano
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
+from engine.formats.project.inventory import Purpose
 from engine.lib.errors import DriverError, Reason, Rejected, most_relevant_error
 from engine.lib.printable import printable
-from engine.operations.backup.data import ProjectSnapshots
+from engine.operations.project.snapshots import ProjectSnapshots
+from engine.operations.project.survey import SurveyRequest
 from engine.operations.volume.project_archives import TEMPORARY_NS, ProjectArchives
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.snapshot import chosen_sources, normalized
@@ -51,9 +53,9 @@ def blueprint(
         if query.text("project") and query.all("of"):
             raise Rejected(Reason.INVALID, "specify either a project, or volumes, folders and containers")
         if query.text("project"):
-            inventory = await projects.inventory(query.text("project"), services={})
-            warnings = list(projects.warnings(inventory))
-            take = partial(projects.take, inventory, query.text("name"), terms, cause=cause)
+            survey = await projects.survey(SurveyRequest(query.text("project"), Purpose.EXPORT))
+            warnings = list(projects.warnings(survey))
+            take = partial(projects.take, survey, query.text("name"), terms, cause=cause)
         else:
             volumes, warnings = chosen_sources(query.all("of"), store.views)
             await operations.check_no_companions(volumes)

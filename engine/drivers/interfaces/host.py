@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
@@ -136,6 +137,19 @@ class FileWatcher(Protocol):
         ...
 
 
+class MountChange(enum.Enum):
+    """How the source of a running container's bind differs from what the container has.
+
+    DELETED and MOVED say what has happened to the container's folder or file, on the same file system. OTHER_DISK means
+    that a file system was mounted or unmounted at the source, above it or inside it.
+    """
+
+    NONE = enum.auto()
+    DELETED = enum.auto()
+    MOVED = enum.auto()
+    OTHER_DISK = enum.auto()
+
+
 class PortUser(msgspec.Struct, frozen=True, kw_only=True):
     """A socket of the host that has a port.
 
@@ -183,11 +197,11 @@ class ProcessTable(Protocol):
         """
         ...
 
-    async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
-        """Return whether a process has something mounted at a path that is not the host's present folder `source`.
+    async def mount_change(self, pid: int, destination: str, source: str, others: Collection[str]) -> MountChange:
+        """Compare what a process has mounted at `destination` with what the host has at the real path `source` now.
 
-        It is also True if the host has a mount inside that folder that the process lacks.
-        It is False if the process has ended, or its table of mounts does not show that path. Raises DriverError.
+        `others` are the destinations of all its container's mounts. The result is NONE if the process has ended, or its
+        table of mounts does not show that path. Raises DriverError.
         """
         ...
 

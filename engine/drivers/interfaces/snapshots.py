@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import enum
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder
+from engine.aggregates.values.volume.path_info import PathInfo
 
 Freeze = Callable[[], AbstractAsyncContextManager[None]]
 """Returns a block during which nothing writes to the source volumes."""
@@ -34,15 +34,6 @@ class TreeCopy(NamedTuple):
     is_for_swap: bool = False
     left_out: tuple[str, ...] = ()
     has_any_size: bool = False
-
-
-class PathKind(enum.Enum):
-    """What the source of a bind is. A FILE may be a socket or a device, and SYSTEM includes the engine's folders."""
-
-    FOLDER = enum.auto()
-    FILE = enum.auto()
-    SYSTEM = enum.auto()
-    MISSING = enum.auto()
 
 
 class CopySize(NamedTuple):
@@ -81,8 +72,12 @@ class SnapshotReader(Protocol):
         """
         ...
 
-    async def kind_of(self, path: str) -> PathKind:
-        """Return what a normalized path of the host leads to."""
+    async def examine(self, path: str, real_path: str) -> PathInfo:
+        """Return what is at `real_path`, to which the normalized path `path` leads."""
+        ...
+
+    async def paths_without_data(self) -> Sequence[str]:
+        """Return the real paths of the trees in the zone NO_DATA, such as `/proc` and the engine's roots."""
         ...
 
     async def mount_points_of(self, folder: str) -> Sequence[str]:
@@ -118,7 +113,7 @@ class SnapshotReader(Protocol):
         ...
 
     async def is_empty(self, data: Data) -> bool:
-        """Return whether a folder or a volume has no entries."""
+        """Return whether a folder or a volume has no entries or is missing, or a single file has no bytes."""
         ...
 
     async def real_path(self, path: str) -> str:

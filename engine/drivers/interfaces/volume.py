@@ -93,7 +93,19 @@ class DockerUse(NamedTuple):
     folder: str
 
 
-class HostPaths(Protocol):
+class HostPathReader(Protocol):
+    """Reads the paths of the host that containers bind."""
+
+    async def resolve(self, path: str) -> ResolvedPath:
+        """Follow the symbolic links in an absolute path, which need not exist.
+
+        Raises:
+            DriverError: A file system on the way does not answer, or a link leads to a name that is not UTF-8.
+        """
+        ...
+
+
+class HostPaths(HostPathReader, Protocol):
     """Sources of bind mounts, which belong to the user."""
 
     async def ensure(self, path: str, *, create: bool) -> None:
@@ -101,14 +113,6 @@ class HostPaths(Protocol):
 
         Raises:
             DriverError: INVALID if it does not exist.
-        """
-        ...
-
-    async def resolve(self, path: str) -> ResolvedPath:
-        """Follow the symbolic links in an absolute path, which need not exist.
-
-        Raises:
-            DriverError: A file system on the way does not answer, or a link leads to a name that is not UTF-8.
         """
         ...
 

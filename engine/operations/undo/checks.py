@@ -15,6 +15,7 @@ from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.restart import has_policy
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptState
+from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.container.compose import replica_of
 from engine.aggregates.values.ids import ChainID, short
 from engine.aggregates.values.volume.folders import Data, Folder
@@ -27,7 +28,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat.units import human_size
 from engine.planning.container.status import is_stopped
-from engine.planning.snapshot import source_of, sources_of
+from engine.planning.snapshot import restores, source_of, sources_of
 from engine.planning.undo import limits
 from engine.planning.undo.removals import removals_of, volume_histories
 from engine.planning.undo.restore import (
@@ -246,6 +247,11 @@ class HostChecks:
                 await self._storage.mounts.placements.require_data(state, sources_of(state, self._store.views))
             except (DriverError, Rejected) as error:
                 raise Rejected(Reason.CONFLICT, f"container {state.name} could not run: {error.message}") from error
+
+    async def check_redirects(self, starting: Iterable[ContainerState], restored: Sequence[SnapshotState]) -> None:
+        """Raise Rejected if a container has redirected a bind of these, unless a restore removes the link first."""
+        for state in starting:
+            await self._storage.resolve_binds(state, lambda link: any(restores(found, link) for found in restored))
 
     async def _port_conflicts(self, needed: Mapping[tuple[str, int, str], Collection[str]]) -> list[str]:
         """Return a sentence for each port that is in use. `needed` has addresses by (container, port, protocol)."""

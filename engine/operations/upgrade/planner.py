@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import NamedTuple
 
 from engine.aggregates.catalog import UPGRADE
@@ -10,19 +10,22 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.upgrade import Upgrade, UpgradeState, check_unlocked
 from engine.aggregates.values.container.compose import service_name
-from engine.aggregates.values.upgrade import ExitCode, Member, Omission
+from engine.aggregates.values.upgrade import Member
 from engine.aggregates.values.volume.folders import Data
 from engine.eventlog.store import StateStore
+from engine.formats.project.inventory import Method, Purpose
 from engine.lib.errors import Rejected
+from engine.operations.project.survey import ProjectSurveyor, Survey, SurveyRequest
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.rehearsal import RollbackRehearsal
 from engine.operations.upgrade.sessions import Assignment
-from engine.operations.upgrade.survey import Coverage, DataSurvey
 from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.snapshot import data_in, writes_to
+from engine.planning.project.inventory import data_of
+from engine.planning.project.refusals import refusal
+from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.check import EXTENSION_S_MAX
-from engine.planning.upgrade.data import ProjectMounts
 from engine.planning.upgrade.plan import Facts, UpgradePlan
+from engine.planning.upgrade.switches import switched_sources
 from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
 from engine.reactors.container.start_stop import stop_timeout_s
 from engine.reactors.image.image_configs import ImageConfigs
@@ -30,27 +33,12 @@ from engine.reactors.settings import LiveSettings
 
 
 class Run(NamedTuple):
-    """One invocation of `docker upgrade`: the client's request, with the facts and the plan for it.
-
-    Attributes:
-        non_data: The writable binds that are system paths, sockets or single files.
-    """
+    """One invocation of `docker upgrade`: the client's request, with the project's data and the plan for it."""
 
     state: UpgradeState
     request: UpgradeRequest
-    facts: Facts
+    survey: Survey
     plan: UpgradePlan
-    non_data: Collection[Data]
-
-    def about_data(self, coverage: Coverage) -> Iterator[str]:
-        """Yield sentences that list the volumes and folders in the upgrade's snapshot, and those left out."""
-        describe = self.facts.mounts.describe
-        saved = [describe(data) for data in (*map(data_in, coverage.sources), *coverage.absent)]
-        yield f"The snapshot covers: {', '.join(sorted(saved))}." if saved else "There is no data for a snapshot."
-        unsaved = [f"{describe(data)} ({reason})" for data, reason in coverage.unsaved.items()]
-        unsaved += (f"{data.name} (a system path or a single file)" for data in self.non_data)
-        if unsaved:
-            yield f"It leaves out: {', '.join(sorted(unsaved))}."
 
 
 class UpgradePlanner:
@@ -61,7 +49,7 @@ class UpgradePlanner:
         store: StateStore,
         settings: LiveSettings,
         observer: ProjectObserver,
-        survey: DataSurvey,
+        surveyor: ProjectSurveyor,
         rehearsal: RollbackRehearsal,
         snapshots: SnapshotOperations,
         configs: ImageConfigs,
@@ -69,7 +57,7 @@ class UpgradePlanner:
         self._store = store
         self._settings = settings
         self._observer = observer
-        self._survey = survey
+        self._surveyor = surveyor
         self._rehearsal = rehearsal
         self._snapshots = snapshots
         self._configs = configs
@@ -78,63 +66,62 @@ class UpgradePlanner:
         views = self._store.views
         state = self._store.log.state(UPGRADE, project)
         check_unlocked(state)
-        mounts = ProjectMounts(self._observer.containers(project), request.services, views)
-        non_data = await self._survey.non_data(mounts)
+        survey = await self._surveyor.survey(SurveyRequest(project, Purpose.UPGRADE, request.services, request.files))
+        empty = await self._surveyor.empty_among(survey, switched_sources(survey.inventory))
         images = WantedImages(state, request, views)
         image_volumes = {
             name: list((await self._configs.read(image)).config.volumes or ())
             for name, service in request.services.items()
             if (image := views.images.get(images.id_of(service.image)))
         }
-        facts = Facts(mounts, mounts.covered(non_data), image_volumes, self._observer.steady_since_ns())
-        return Run(state, request, facts, UpgradePlan(state, request, facts, views), non_data)
+        facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns())
+        return Run(state, request, survey, UpgradePlan(state, request, facts, views))
 
-    async def check(self, run: Run, cause: Cause) -> Coverage:
+    async def check(self, run: Run, cause: Cause) -> Run:
         """Check before an upgrade that its snapshot could be taken, and that a rollback would succeed.
 
-        Return what the snapshot would include. The result's `refusals` lists the reasons not to begin the upgrade.
-        With `--no-rollback`, the rollback is not checked.
+        The result's `survey.refusals` lists the reasons not to begin the upgrade. With `--no-rollback`, the rollback is
+        not checked.
         """
         plan = run.plan
-        coverage = await self._survey.coverage(run.facts.mounts, run.facts.covered, plan.containers, run.request.files)
-        coverage.refusals[:0] = plan.refusals()
+        survey = await self._surveyor.check(run.survey)
+        refusals = [*plan.refusals(), *survey.refusals]
         try:
             if not run.request.no_rollback:
                 await self._rehearsal.check_return(plan.containers, self._replaced(run), cause)
         except Rejected as error:
             text = f"a failed upgrade could not be rolled back: {error.message}"
-            advice = "Change that, or use `docker upgrade --no-rollback`."
-            coverage.refusals.append(Omission(key="rollback", text=text, advice=advice, exit_code=ExitCode.INCOMPLETE))
-        return coverage
+            refusals.append(refusal("rollback", text, "Change that, or use `docker upgrade --no-rollback`."))
+        return run._replace(survey=survey._replace(refusals=refusals))
 
     def _replaced(self, run: Run) -> list[ContainerState]:
         """Return the containers that the upgrade stops, and may replace or remove."""
         of_services = (state for state in run.plan.containers if service_name(state.config.labels) in run.plan.services)
         return [*of_services, *run.plan.orphans]
 
-    def assignment(self, run: Run, coverage: Coverage) -> Assignment:
+    def assignment(self, run: Run) -> Assignment:
         config = self._settings.config
         stopped = self._replaced(run)
         if not config.can_pause:
-            saved = list(map(data_in, coverage.sources))
+            saved = list(map(data_of, run.survey.snapshot_trees))
             stopped += (state for state in run.plan.containers if self._writes(state, saved))
         grace_s = (stop_timeout_s(state, config.default_stop_timeout_s) for state in stopped)
         limits = self._observer.limits(run.request.timeout)
         return Assignment(
-            sources=coverage.sources,
-            left_out={source.name: run.facts.mounts.left_out_of(source.name) for source in coverage.sources},
+            sources=self._surveyor.snapshot_sources(run.survey),
+            left_out=run.survey.left_out,
             stopped_ids={state.container_id for state in stopped},
             orphan_ids=[state.container_id for state in run.plan.orphans],
             stop_timeout_s=limits.timeout_s + sum(EXTENSION_S_MAX if seconds < 0 else seconds for seconds in grace_s),
             timeout_ns=run.request.timeout,
         )
 
-    def upgrade(self, run: Run, coverage: Coverage, members: tuple[Member, ...], cause: Cause) -> Upgrade:
+    def upgrade(self, run: Run, members: tuple[Member, ...], cause: Cause) -> Upgrade:
         """Return the `Upgrade` record that is written to the event log when the upgrade begins."""
-        state, request, facts, plan, _ = run
-        saved_data = list(map(data_in, coverage.sources))
-        saved_names = tuple(source.name for source in coverage.sources)
-        absent_names = tuple(data.name for data in coverage.absent)
+        state, request, survey, plan = run
+        saved_data = list(map(data_of, survey.snapshot_trees))
+        saved_names = tuple(data.name for data in saved_data)
+        absent_names = tuple(tree.source for tree in survey.inventory.trees(Method.SNAPSHOT) if not tree.exists)
         writers = (state for state in plan.containers if state.alive and self._writes(state, saved_data))
         return Upgrade(
             number=state.count + 1,
@@ -152,7 +139,7 @@ class UpgradePlanner:
             snapshot_name=self._snapshots.new_name("upgrade-", (*saved_names, *absent_names)),
             saved_data=saved_names,
             absent_data=absent_names,
-            unsaved_data=tuple(sorted(map(facts.mounts.describe, coverage.unsaved))),
+            unsaved_data=tuple(entry.name for entry in survey.inventory.unsaved() if entry.is_writable),
             paused_services=tuple(sorted({service_name(writer.config.labels) for writer in writers} - plan.services)),
         )
 

@@ -127,6 +127,7 @@ class RollbackRehearsal:
         self._check_namespace_owners(own_ids, running)
         starting = {state.container_id: state for state in running if is_stopped(state) or state in removals.stop}
         await self._host.check_binds_and_devices(list(starting.values()))
+        await self._host.check_redirects(starting.values(), snapshots)
         images = [record for record in records if record.removed.kind is ObjectKind.IMAGE]
         rehearsal.execute(commands_for(images, views, rollback.by, now_ns))
         await self._check_policy((s for _, s in states if views.containers.get(s.container_id) is None), rehearsal)

@@ -52,6 +52,7 @@ from engine.planning.snapshot import mounts_only_above
 from engine.planning.upgrade import messages, steps
 from engine.planning.upgrade.check import Expectation
 from engine.planning.upgrade.members import Observation, hooks_of
+from engine.planning.upgrade.rollback import other_writers
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.volume.freezing import users_of
 
@@ -181,11 +182,12 @@ class RollbackWorkflow:
             notes.append(
                 f"The data as it was before this rollback is in the snapshot @{rollback.keep_as} for seven days."
             )
+        others = other_writers(state, views)
         if failure is not None:
-            await self._end(state, *messages.old_version_broken(state, failure, checked, (*errors, *notes)))
+            await self._end(state, *messages.old_version_broken(state, failure, checked, (*errors, *notes), others))
         else:  # After a failed upgrade, the project is as it was, and so is any earlier error.
             breakage = state.breakage if state.open else None
-            await self._end(state, messages.rolled_back(state, breakage, (*errors, *notes)), breakage)
+            await self._end(state, messages.rolled_back(state, breakage, (*errors, *notes), others), breakage)
 
     async def _end(self, state: UpgradeState, outcome: Outcome, breakage: Breakage | None) -> None:
         project = state.project

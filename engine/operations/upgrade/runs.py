@@ -20,12 +20,12 @@ from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.upgrade import ExitCode, Omission, Outcome
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
+from engine.formats.project.listing import describe
 from engine.lib.errors import Reason, Rejected
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.planner import Run, UpgradePlanner
 from engine.operations.upgrade.sessions import Session, Sessions, Step
-from engine.operations.upgrade.survey import Coverage
 from engine.operations.upgrade.tags import TagChecks
 from engine.planning.upgrade import messages
 from engine.planning.upgrade.tags import Answer
@@ -138,36 +138,36 @@ class UpgradeRuns:
             await self._observer.settle(project, send)
             run = await self._planner.plan(project, request)
         plan = run.plan
-        coverage = await self._planner.check(run, cause) if plan.changes or request.dry_run else Coverage()
+        if plan.changes or request.dry_run:
+            run = await self._planner.check(run, cause)
+        refusals = run.survey.refusals
         for note in plan.notes():
             await send(note)
-        if (plan.changes or request.dry_run) and not coverage.refusals:
-            for sentence in run.about_data(coverage):
+        if (plan.changes or request.dry_run) and not refusals:
+            for sentence in describe(run.survey.inventory):
                 await send(sentence)
         if request.dry_run:
-            changes = {} if coverage.refusals else plan.changes
-            reasons = (*coverage.refusals, *plan.omissions)
+            changes = {} if refusals else plan.changes
+            reasons = (*refusals, *plan.omissions)
             await send(
                 await self._report(project, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
             )
             return
         await self._note_images(project, plan.pulled_or_replaced(), cause)
-        if plan.changes and not coverage.refusals:
-            outcome = await self._upgrade(run, coverage, send, cause)
+        if plan.changes and not refusals:
+            outcome = await self._upgrade(run, send, cause)
         else:
             has_moved_tags = not request.min_age and any(map(plan.images.pulled, plan.selected))
-            outcome = messages.without_upgrade(
-                run.state, plan.omissions, coverage.refusals, has_moved_tags=has_moved_tags
-            )
+            outcome = messages.without_upgrade(run.state, plan.omissions, refusals, has_moved_tags=has_moved_tags)
             await self._report(project, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)
         await send(outcome)
 
-    async def _upgrade(self, run: Run, coverage: Coverage, send: Send, cause: Cause) -> Outcome:
+    async def _upgrade(self, run: Run, send: Send, cause: Cause) -> Outcome:
         store = self._store
         project = run.state.project
-        upgrade = self._planner.upgrade(run, coverage, await self._observer.members(project), cause)
+        upgrade = self._planner.upgrade(run, await self._observer.members(project), cause)
 
         def check_unchanged() -> None:
             planned = {state.container_id for state in run.plan.containers}
@@ -178,7 +178,7 @@ class UpgradeRuns:
             ):
                 raise Rejected(Reason.CONFLICT, f"the containers of {project} have just changed: try again")
 
-        session = self._sessions.open(project, self._planner.assignment(run, coverage))
+        session = self._sessions.open(project, self._planner.assignment(run))
         try:
             with trio.CancelScope(shield=True):
                 await store.log.execute(

@@ -22,7 +22,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from itertools import dropwhile, permutations, starmap
+from itertools import dropwhile, permutations
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -66,12 +66,13 @@ from engine.planning.snapshot import (
     data_in,
     places_of,
     resolved,
+    restores,
     source_of,
     sources_of,
     timestamp_of,
     unused_name,
 )
-from engine.reactors.volume.freezing import DuringPause, check_restored, users_of
+from engine.reactors.volume.freezing import check_restored, users_of
 from engine.reactors.volume.snapshots import SnapshotReactor
 
 logger = logging.getLogger("ishmael.snapshots")
@@ -90,7 +91,6 @@ class SnapshotTerms(NamedTuple):
         left_out: For the path of a folder, the paths inside it that the snapshot excludes, such as `/media`.
         has_any_size: The size limit `folder-snapshot-limit` does not apply.
         discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
-        during_pause: An action to run while the writing containers are paused, such as a backup's copy of single files.
         commands: Returns more commands for the transaction that completes the snapshots or commits the restore.
     """
 
@@ -100,7 +100,6 @@ class SnapshotTerms(NamedTuple):
     discards_present: bool = False
     left_out: Mapping[str, tuple[str, ...]] = {}
     has_any_size: bool = False
-    during_pause: DuringPause | None = None
 
 
 _MANUAL = SnapshotTerms()
@@ -259,13 +258,7 @@ class SnapshotOperations:
             self._reactor.freezer.check(map(data_in, volumes))
         async with self._begun(requests, cause):
             sizes = await self._reactor.copy(
-                requests,
-                volumes,
-                progress,
-                cause,
-                is_for_swap=False,
-                stop_writers=stop_writers,
-                during_pause=terms.during_pause,
+                requests, volumes, progress, cause, is_for_swap=False, stop_writers=stop_writers
             )
             self._check_sources(volumes)
             reports = [
@@ -367,7 +360,7 @@ class SnapshotOperations:
     ) -> dict[VolumeName, VolumeState]:
         """Raise Rejected for a restore that cannot succeed, and return those of its volumes that exist."""
         data = [snapshot.data for snapshot in snapshots]
-        if not data or any(starmap(_covers, permutations(snapshots, 2))):
+        if not data or any(restores(outer, inner.volume) for outer, inner in permutations(snapshots, 2)):
             raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
         for snapshot in snapshots:
             if not snapshot.keep:
@@ -678,18 +671,12 @@ class SnapshotOperations:
             await self._store.pump.outcome(SNAPSHOT, reference, lambda state: state.status not in statuses)
 
 
-def _covers(outer: SnapshotState, inner: SnapshotState) -> bool:
-    """Return whether the restore of one snapshot would overwrite the data of another."""
-    left_out = (Folder(outer.volume + path) for path in outer.spec.left_out)
-    return is_within(inner.data, outer.data) and not any(is_within(inner.data, folder) for folder in left_out)
+def _in_place(requests: Iterable[_Snapshot]) -> list[_Snapshot]:
+    return [restore for restore in requests if restore.is_in_place]
 
 
-def _in_place(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
-    return [restore for restore in restores if restore.is_in_place]
-
-
-def _swapped(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
-    return [restore for restore in restores if not restore.is_in_place]
+def _swapped(requests: Iterable[_Snapshot]) -> list[_Snapshot]:
+    return [restore for restore in requests if not restore.is_in_place]
 
 
 def _in_use(data: Data, container: ContainerState) -> Rejected:

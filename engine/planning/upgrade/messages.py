@@ -119,7 +119,7 @@ def broken(project: str, breakage: Breakage, facts: Sequence[str] = (), omission
 
 
 def old_version_broken(
-    state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str]
+    state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str], other_writers: Sequence[str]
 ) -> tuple[Outcome, Breakage]:
     """Return the report for a rollback after which the old version does not work either.
 
@@ -137,7 +137,7 @@ def old_version_broken(
         members=tuple(members),
     )
     first = [f"The upgrade had failed: {state.rollback.failure.cause}."] if state.rollback.failure else []
-    outcome = broken(state.project, breakage, (*first, *about_data(state, upgrade)))
+    outcome = broken(state.project, breakage, (*first, *about_data(state, upgrade, other_writers)))
     return replace(outcome, details=tuple(map(_line, notes)), reasons=(HELD,)), breakage
 
 
@@ -165,14 +165,16 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
     return broken(project, breakage, facts), breakage
 
 
-def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[str]) -> Outcome:
+def rolled_back(
+    state: UpgradeState, breakage: Breakage | None, notes: Sequence[str], other_writers: Sequence[str]
+) -> Outcome:
     """Return the report for a rollback that is about to finish successfully."""
     project = state.project
     rollback = state.rollback
     assert rollback is not None
     upgrade = state.numbered(rollback.number)
     failure = rollback.failure
-    data = list(about_data(state, upgrade))
+    data = list(about_data(state, upgrade, other_writers))
     details = [*rollback.warnings, *notes]
     if rollback.held_versions:
         details.append("`docker upgrade` skips that version until there is another, or you use `--retry`.")
@@ -215,11 +217,12 @@ def rolled_back(state: UpgradeState, breakage: Breakage | None, notes: Sequence[
     )
 
 
-def about_data(state: UpgradeState, upgrade: Upgrade | None) -> Iterator[str]:
+def about_data(state: UpgradeState, upgrade: Upgrade | None, other_writers: Sequence[str]) -> Iterator[str]:
     """Yield sentences that tell the user whether the current rollback has restored volumes and folders.
 
     If it has, they name the snapshot that has the overwritten data. Data that had no snapshot is named if other data
-    was restored, or if the new version may have run.
+    was restored, or if the new version may have run. `other_writers` are the containers outside the project whose
+    writes went back too.
     """
     assert state.rollback is not None
     if state.data_restored_at:
@@ -228,10 +231,13 @@ def about_data(state: UpgradeState, upgrade: Upgrade | None) -> Iterator[str]:
         yield f"The data went back. {writes} is in the snapshot @{state.rollback.keep_as} for seven days."
         if upgrade and upgrade.paused_services:
             yield f"The data of these unchanged services went back too: {listed(upgrade.paused_services)}."
+        if other_writers:
+            yield f"What these containers of other projects wrote there went back too: {listed(other_writers)}."
     else:
         yield "No data went back."
     if upgrade and upgrade.unsaved_data and (state.data_restored_at or state.rollback.may_have_written):
-        yield f"Left out, and not restored: {listed(upgrade.unsaved_data)}."
+        for start in range(0, len(upgrade.unsaved_data), NAMES_MAX):  # All are named, and a line has a limit.
+            yield f"Left out, and not restored: {listed(upgrade.unsaved_data[start : start + NAMES_MAX])}."
 
 
 def _about_kills(upgrade: Upgrade) -> Iterator[Omission]:

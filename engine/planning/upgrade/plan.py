@@ -27,14 +27,18 @@ from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
-from engine.aggregates.values.upgrade import Baseline, ExitCode, Omission, Version
+from engine.aggregates.values.upgrade import Baseline, Omission, Version
 from engine.aggregates.values.volume.folders import Data, is_within, overlap
+from engine.formats.project.inventory import Inventory, Method
 from engine.planning.container.status import is_stopped
-from engine.planning.snapshot import normalized, writes_to
-from engine.planning.upgrade.data import ProjectMounts
+from engine.planning.project.inventory import data_of
+from engine.planning.project.mounts import unmatched_labels
+from engine.planning.project.refusals import refusal
+from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
 from engine.planning.upgrade.messages import HELD, listed, utc_minute
 from engine.planning.upgrade.parts import parts_of, with_dependents
+from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import Problem, digests_of
 from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
 from engine.projections.views import Views
@@ -49,13 +53,13 @@ class Facts(NamedTuple):
     """What a plan needs to know besides the log.
 
     Attributes:
-        covered: The volumes and folders that get a snapshot.
+        empty: The sources among `switched_sources` that are missing or have no files.
         image_volumes: The paths that each service's new image declares as volumes; absent if it is not pulled yet.
         steady_since_ns: A timestamp. A container counts as crashing if its restart policy has restarted it since.
     """
 
-    mounts: ProjectMounts
-    covered: Sequence[Data]
+    inventory: Inventory
+    empty: Collection[str]
     image_volumes: Mapping[str, Collection[str]]
     steady_since_ns: int
 
@@ -81,6 +85,7 @@ class UpgradePlan:
         self._request = request
         self._facts = facts
         self._views = views
+        self._covered = list(map(data_of, facts.inventory.trees(Method.SNAPSHOT)))
         self._wanted = wanted = request.services
         self.containers = views.containers.of_scope(state.scope)
         self._deployed: dict[str, list[ContainerState]] = {}
@@ -90,8 +95,7 @@ class UpgradePlan:
         self._own_changes = {name: change for name in wanted if (change := self._change_of(name))}
 
         needs = {name: service.depends_on for name, service in wanted.items()}
-        mounted = {name: [mount.data for mount in facts.mounts.all if mount.service == name] for name in wanted}
-        parts = parts_of(needs, mounted, facts.covered)
+        parts = parts_of(needs, {name: self._mounted_by([name]) for name in wanted}, self._covered)
         parts = [part for part in parts if not request.only or not set(part).isdisjoint(request.only)]
         self.selected = {name for part in parts for name in part}
         stopped = {name for name in wanted if any(map(is_stopped_by_client, self._deployed.get(name, ())))}
@@ -143,7 +147,7 @@ class UpgradePlan:
                 return "new settings"
             if self._changed_network(container):
                 return "new network"
-        if any(new is not None for _, _, new in self._switches(name)):  # Compose's hash lacks the names of volumes.
+        if any(switch.new for switch in self._switches(name)):  # Compose's hash lacks the names of volumes.
             return "new volume"
         return "" if len(containers) == wanted.replicas else f"{len(containers)} to {wanted.replicas} replicas"
 
@@ -171,22 +175,15 @@ class UpgradePlan:
                 return network.settings.name
         return ""
 
-    def _switches(self, name: str) -> Iterator[tuple[str, Data, Data | None]]:
-        """Yield each path of a service that gets another source, with the old one and the new one, or None.
+    def _switches(self, name: str) -> Iterator[Switch]:
+        return switches_of(self._facts.inventory, name, self._wanted[name], self._facts.image_volumes.get(name))
 
-        Compose takes the old source over if the file has an anonymous volume there, or the new image a `VOLUME`.
-        """
-        mounts = [mount for mount in self._facts.mounts.all if mount.service == name]
-        sources = {mount.path: mount.data for mount in mounts if mount.container is None}
-        wanted = self._wanted[name]
-        image_volumes = self._facts.image_volumes.get(name)
-        inherited = set(map(normalized, (*wanted.mounts, *(image_volumes or ()))))
-        for mount in (mount for mount in mounts if mount.container is not None):
-            if mount.path in sources:
-                if sources[mount.path] != mount.data:
-                    yield mount.path, mount.data, sources[mount.path]
-            elif image_volumes is not None and mount.path not in inherited and not wanted.shares_with:
-                yield mount.path, mount.data, None
+    def _mounted_by(self, services: Collection[str], *, writable: bool = False) -> list[Data]:
+        return [
+            data_of(entry)
+            for entry in self._facts.inventory
+            if any(mount.service in services and (mount.is_writable or not writable) for mount in entry.mounts)
+        ]
 
     def versions(self) -> tuple[Version, ...]:
         """Return the new versions of the services whose own settings or images change."""
@@ -256,17 +253,19 @@ class UpgradePlan:
                     self._baseline(deployed) in _UNWELL for deployed in self._deployed.get(other, ())
                 ):
                     text = f"{subject} {name} waits for {other}, which is unhealthy and has no update"
-                    yield _error(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
+                    yield refusal(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
 
     def _about_switches(self, name: str, subject: str) -> Iterator[Omission]:
-        """Yield each path with data that would get another volume or folder, unless `--retry` names the service."""
-        if self._request.retry and name in self._request.only:
+        """Yield each path that would lose its files, unless `--retry` names the service."""
+        if (self._request.retry and name in self._request.only) or not self._wanted[name].replicas:
             return
-        for path, old, new in self._switches(name):
-            if self._wanted[name].replicas and self._is_covered(old):
-                old_name = self._facts.mounts.describe(old)
-                text = f"{subject} {path} of {name} would get {new.name if new else 'nothing'} instead of {old_name}"
-                yield _error(f"switch {name} {path}", text, f"If you mean that, run `docker upgrade --retry {name}`.")
+        for switch in self._switches(name):
+            if danger := danger_of(switch, self._facts.empty):
+                advice = (
+                    "Check the Compose file, and variables such as HOME. "
+                    f"To start {name} without those files, run `docker upgrade --retry {name}`."
+                )
+                yield refusal(f"switch {name} {switch.path}", f"{subject} {danger}", advice)
 
     def _about_shared_network(self, name: str, subject: str) -> Iterator[Omission]:
         """Yield each service of an inactive profile that would lose its network, because Compose ignores it."""
@@ -276,7 +275,7 @@ class UpgradePlan:
             if not owner_ids.isdisjoint(map(self._views.containers.network_owner, running)):
                 text = f"{subject} {other} uses the network of {name}, and its profile is not active"
                 advice = f"Add the profile of {other} to `COMPOSE_PROFILES` in the project's `.env`."
-                yield _error(f"profile {other}", text, advice)
+                yield refusal(f"profile {other}", text, advice)
 
     def _pull_error(self, name: str) -> str:
         """Return why a service's images cannot be had from their registries; "" if they can."""
@@ -290,7 +289,7 @@ class UpgradePlan:
         request = self._request
         if name in request.failed_builds:
             advice = "See the output of `docker upgrade`."
-            yield _error(f"image {name}", f"{subject} an image of {name} cannot be built", advice)
+            yield refusal(f"image {name}", f"{subject} an image of {name} cannot be built", advice)
             return
         for image, answer in self.images.answers(name):
             if answer.at < answer.since + request.min_age and not (
@@ -333,9 +332,6 @@ class UpgradePlan:
         source, version = labels.get(SOURCE_LABEL), labels.get(VERSION_LABEL)
         return f"{source} {version}" if source and version else image_id
 
-    def _is_covered(self, data: Data) -> bool:
-        return data in self._facts.mounts.writable and any(is_within(data, outer) for outer in self._facts.covered)
-
     def _baseline(self, container: ContainerState) -> Baseline:
         return baseline_of(container, self._facts.steady_since_ns)
 
@@ -350,10 +346,10 @@ class UpgradePlan:
             if (value := service.labels.get(ON_FAILED_UPDATE_LABEL)) in ("rollback", "none"):
                 text = f"{name} has `{ON_FAILED_UPDATE_LABEL}: {value}`, but a failed upgrade now restores the data too"
                 advice = "Remove that label. If the data must not go back, also use `docker upgrade --no-rollback`."
-                yield _error(f"label {name}", text, advice)
+                yield refusal(f"label {name}", text, advice)
             if name in self.services and not self._request.dry_run and (missing := self.missing_images(name)):
                 text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
-                yield _error(f"image {name}", text, "Pull or build that image.")
+                yield refusal(f"image {name}", text, "Pull or build that image.")
         paused_by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
         is_network_replaced = any(
             self._changed_network(container) for name in self.services for container in self._deployed.get(name, ())
@@ -362,30 +358,33 @@ class UpgradePlan:
             name = service_name(container.config.labels)
             is_paused = container.status is Status.PAUSED and container.container_id not in paused_by_snapshots
             if name in self.services and is_paused:
-                yield _error(f"paused {name}", f"{container.name} is paused", f"Run `docker unpause {container.name}`.")
+                yield refusal(
+                    f"paused {name}", f"{container.name} is paused", f"Run `docker unpause {container.name}`."
+                )
             is_staying = name not in self.services and container not in self.orphans
             if is_network_replaced and is_staying and (network := self._changed_network(container)):
                 text = f"the network {network} would be created anew, but {name} uses it and is not updated"
-                yield _error(f"network {network}", text, "Take that change back until all its services can be updated.")
+                yield refusal(
+                    f"network {network}", text, "Take that change back until all its services can be updated."
+                )
         yield from self._about_other_writers()
 
     def _about_other_writers(self) -> Iterator[Omission]:
-        mounts = self._facts.mounts
-        of_new = [mount.data for mount in mounts.all if self.changes.get(mount.service) == "new"]
-        shared = [data for data in self._facts.covered if any(is_within(other, data) for other in of_new)]
+        of_new = self._mounted_by([name for name, change in self.changes.items() if change == "new"])
+        shared = [data for data in self._covered if any(is_within(other, data) for other in of_new)]
         for name in (name for name in self._orphaned if name not in self.changes):
-            written = (mount.data for mount in mounts.all if mount.service == name and mount.is_writable)
+            written = self._mounted_by([name], writable=True)
             if data := next((data for data in written if any(overlap(data, other) for other in shared)), None):
                 text = f"{name} is no longer in the Compose file, and a new service would share {data.name} with it"
-                yield _error(f"orphan {name}", text, f"Remove {name} with `docker upgrade --remove-orphans`.")
+                yield refusal(f"orphan {name}", text, f"Remove {name} with `docker upgrade --remove-orphans`.")
         for container in self._views.containers:
             labels = container.config.labels
             is_running = (
                 is_one_off(labels) and owning_project(labels) == self._state.project and not is_stopped(container)
             )
-            if is_running and any(writes_to(container, data, self._views) for data in self._facts.covered):
+            if is_running and any(writes_to(container, data, self._views) for data in self._covered):
                 text = f"the command in {container.name} is running, and can write the project's data"
-                yield _error("one-off", text, "Wait for its end.")
+                yield refusal("one-off", text, "Wait for its end.")
 
     def notes(self) -> Iterator[str]:
         """Yield remarks about what the upgrade ignores, such as services that are not in the Compose file."""
@@ -395,7 +394,7 @@ class UpgradePlan:
             yield f"Not compared, because no container shows what they ran: the jobs {listed(pruned)}."
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
             yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
-        yield from self._facts.mounts.unmatched_labels()
+        yield from unmatched_labels(self._facts.inventory, self._wanted)
 
 
 def _about_pulls(left_out: Collection[str], errors: Mapping[str, str]) -> Omission:
@@ -404,8 +403,4 @@ def _about_pulls(left_out: Collection[str], errors: Mapping[str, str]) -> Omissi
     more = f" and of {len(errors) - 1} more" if len(errors) > 1 else ""
     text = f"Not updated: {listed(left_out)}, because the pull of {first}{more} has failed: {errors[first].rstrip('.')}"
     advice = "If this happens again, check the registry, your login and the names of the images."
-    return _error(f"pull {first} {len(errors)}", text, advice)
-
-
-def _error(key: str, text: str, advice: str) -> Omission:
-    return Omission(key=key, text=text, advice=advice, exit_code=ExitCode.INCOMPLETE)
+    return refusal(f"pull {first} {len(errors)}", text, advice)

@@ -13,7 +13,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.upgrade import Failure, Rollback, Upgrade, UpgradeState
-from engine.aggregates.values.container.compose import service_name
+from engine.aggregates.values.container.compose import owning_project, service_name
 from engine.aggregates.values.container.signals import SIGKILL, parse_signal
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.upgrade import Baseline, Member
@@ -104,6 +104,23 @@ def killed_writers(upgrade: Upgrade, stopped: Iterable[ContainerState], views: V
 
     killed = (state for state in stopped if was_killed(state) and any(writes_to(state, data, views) for data in saved))
     return tuple(sorted({service_name(state.config.labels) for state in killed}))
+
+
+def other_writers(state: UpgradeState, views: Views) -> list[str]:
+    """Return the containers outside a project that could write to the data that its rollback restores.
+
+    Only those count that have run since the snapshot.
+    """
+    assert state.rollback is not None
+    upgrade = state.numbered(state.rollback.number)
+    restored = state.rollback.restored_data
+    return [
+        container.name
+        for container in views.containers
+        if owning_project(container.config.labels) != state.project
+        and (container.alive or (upgrade is not None and container.track_record.last_exit_at > upgrade.snapshot_at))
+        and any(writes_to(container, data, views) for data in restored)
+    ]
 
 
 def has_run_unattended(upgrade: Upgrade, containers: Sequence[ContainerState], engine_started_at: int) -> bool:

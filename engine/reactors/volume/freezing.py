@@ -6,10 +6,9 @@ the log says which containers must be unpaused (reactors/volume/snapshots.py).
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from typing import NamedTuple
 
 import trio
 
@@ -33,16 +32,6 @@ _PAGE_EVENTS = 1024
 _CHANGING = (Status.PAUSING, Status.UNPAUSING)
 
 
-class DuringPause(NamedTuple):
-    """An extra action to run while containers are paused for a snapshot.
-
-    Containers that write to the volumes or folders in `sources` are paused as well.
-    """
-
-    sources: Sequence[Data]
-    action: Callable[[], Awaitable[None]]
-
-
 class Freezer:
     """Pauses the containers that write to a volume or folder while a snapshot of it is completed.
 
@@ -63,9 +52,7 @@ class Freezer:
             raise Rejected(Reason.NOT_IMPLEMENTED, f"an engine without cgroups cannot pause containers: {advice}")
 
     @asynccontextmanager
-    async def frozen(
-        self, snapshots: Sequence[CreateSnapshot], cause: Cause, during: DuringPause | None = None
-    ) -> AsyncIterator[None]:
+    async def frozen(self, snapshots: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
         """Keep containers from writing to the volumes and folders of these snapshots during the block.
 
         Running containers with write access are paused, and unpaused afterwards. Other containers that use the data
@@ -78,15 +65,12 @@ class Freezer:
         store = self._store
         async with self._lock:
             sources = [parse_data(snapshot.spec.source) for snapshot in snapshots]
-            sources += during.sources if during else ()
             await wait_for_snapshots(store, sources)
             writers = await self._settled(partial(self._writers, sources))
             self.check(sources)
             held = await self._hold(snapshots, writers, cause)
             try:
                 await self._wait_for_pauses(snapshots)
-                if during is not None:
-                    await during.action()
                 yield
                 last_position = store.log.position
             finally:

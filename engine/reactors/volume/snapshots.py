@@ -34,7 +34,7 @@ from engine.lib.errors import DriverError
 from engine.lib.gocompat.units import binary_bytes
 from engine.planning.snapshot import unused_name
 from engine.reactors.placements import paths_of_volume
-from engine.reactors.volume.freezing import DuringPause, Freezer, release_sources, wait_for_snapshots
+from engine.reactors.volume.freezing import Freezer, release_sources, wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
 
 NAME = "snapshots"
@@ -68,7 +68,6 @@ class SnapshotReactor:
         *,
         is_for_swap: bool,
         stop_writers: StopWriters | None = None,
-        during_pause: DuringPause | None = None,
     ) -> Sequence[int]:
         """Copy the files of each source into the snapshot requested at the same index, and return the sizes in bytes.
 
@@ -89,7 +88,7 @@ class SnapshotReactor:
                 copies.append(self._copy_of(spec, source))
             else:
                 copies.append(copy._replace(from_snapshot_id=source.spec.snapshot_id))
-        frozen = partial(self.freezer.frozen, requests, cause, during_pause)
+        frozen = partial(self.freezer.frozen, requests, cause)
         freeze = None if isinstance(sources[0], SnapshotState) else frozen
         touched = [request.data for request in requests]
         touched += [Volume(source.name) for source in sources if isinstance(source, VolumeState)]

@@ -107,10 +107,11 @@ def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
         assert "disk/media of shop-app-1 is gone" in server.run("mv disk away; cd shop; docker backup", 1)
         assert "is not the one on which it has started" in server.run("mkdir -p disk/media; cd shop; docker backup", 1)
         assert "is not the one" in server.conditions()["shop"]
-        server.run("cd shop; docker compose up -d --force-recreate; docker backup")
+        server.run("cd shop; docker restart shop-app-1; docker backup")
         for value in ("/media", "../disk/media"):
             assert "disk/media (--exclude)" in server.run(f"rm -rf disk; cd shop; docker backup --exclude {value}")
-        assert "out of the snapshot" in server.run("cd shop; docker backup --exclude /media --exclude data", 1)
+        server.run("touch shop/data/log")
+        assert "out of the snapshot" in server.run("cd shop; docker backup --exclude /media --exclude data/log", 1)
         assert "no container belongs" in server.run("cd shop; docker compose down; docker backup", 1)
         server.run("docker backup reset shop")
         assert server.conditions() == {} and server.engine.json("/snapshots") == []

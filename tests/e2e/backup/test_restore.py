@@ -115,7 +115,7 @@ def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Pa
         server.run("restic init; mkdir -p certificates shop/own; echo hush > key")
         server.deploy("shop", {"app": app, "job": job, "tool": tool}, secrets={"key": {"file": f"{tmp_path}/key"}})
         report = server.run("cd shop; docker container prune -f; docker backup")
-        assert f"Not saved: {tmp_path}/certificates (of tool, whose profile is not active).\n" in report
+        assert f"Also not saved: {tmp_path}/certificates (of tool, whose profile is not active).\n" in report
 
         server.run("cd shop; docker compose down -v; cd ..; mv shop lost; rm key")
         output = server.run(f"{RESTORE} --folder {tmp_path}/key")
@@ -217,8 +217,8 @@ def test_a_forged_index_writes_nothing_outside_the_project(server: Server, tmp_p
     trees = index["trees"]
     forge(trees=[trees[0] | {"source": f"{tmp_path}/shop/../outside"}])
     assert "is not valid" in server.run(RESTORE, 1)
-    forge(trees=[trees[0] | {"source": "/etc/cron.forged"}])
-    assert "is a system path" in server.run(f"{RESTORE} --folder /etc/cron.forged", 1)
+    forge(trees=[trees[0] | {"source": "/etc/cron.d/forged"}])
+    assert "is a system path" in server.run(f"{RESTORE} --folder /etc/cron.d/forged", 1)
     forge(folder=f"{tmp_path}/.config", trees=[trees[0] | {"source": f"{tmp_path}/.config"}])
     assert f"--folder {tmp_path}/.config" in server.run(RESTORE, 1)
     forge(volumes={"shop_root": {"DriverOpts": {"type": "none", "o": "bind", "device": "/"}}})

@@ -502,7 +502,7 @@ def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project:
     engine.cli(
         "run", "--name", "job", *OWN, *mounts, "busybox", "sh", "-c", f"rmdir /src/cache; ln -s {tmp_path} /src/cache"
     )
-    assert "contains a symbolic link" in refusal(engine, "start", "job")
+    assert f"cache is now a link to {tmp_path}" in refusal(engine, "start", "job")
     assert engine.request("GET", "/containers/job/archive?path=/cache")[0] != 200
 
 

@@ -233,7 +233,7 @@ def test_a_large_folder_is_refused_with_two_labels_that_both_work(deploy: Deploy
     site.check_first_version()
     site.services["db"]["labels"] = {"ishmael.snapshot": "-/data"}
     report = site.upgrade(3, "--retry")
-    assert f"It leaves out: {site.folder}/db (by its label)." in report and "To do: nothing" not in report
+    assert f"Not saved: {site.folder}/db (by its label)." in report and "To do: nothing" not in report
     assert site.rows == {"order", "migrated"}
 
 
@@ -243,22 +243,6 @@ def test_a_folder_that_is_left_out_inside_a_saved_one_is_not_restored(deploy: De
     site.app |= {"command": shell("touch /files/new /media/new; exit 1"), "restart": "no"}
     site.upgrade(3)
     assert [str(path.relative_to(site.folder)) for path in site.folder.glob("files/**/new")] == ["files/media/new"]
-
-
-def test_a_folder_behind_a_link_is_refused_with_a_remedy_that_works(deploy: Deploy, tmp_path: Path) -> None:
-    (tmp_path / "disk").mkdir()
-    (tmp_path / "link").symlink_to("disk")
-    site = deploy({"app": service(volumes=["./link/app:/data"])})
-    site.engine.cli("exec", "shop-app-1", "touch", "/data/order")
-    site.app["environment"] = ["VERSION=2"]
-    assert f"Name it {tmp_path}/disk/app in the Compose file" in site.upgrade(1)
-
-    site.app["volumes"] = [f"{tmp_path}/disk/app:/data"]
-    site.write()
-    site.compose("up", "-d")
-    site.app["environment"] = ["VERSION=3"]
-    assert f"The snapshot covers: {tmp_path}/disk/app." in site.upgrade(0)
-    assert site.engine.out("exec", "shop-app-1", "ls", "/data") == "order"
 
 
 def test_the_folder_with_the_compose_file_and_a_share_are_refused(

@@ -50,7 +50,7 @@ def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_p
     engine.wait_for((data_of(engine, "shop_data") / "rows").exists)
 
     backup = "docker snapshot export --project shop | restic backup --json --stdin --stdin-filename shop.tar"
-    assert f"{old}/media is left out" in shell(engine, old, f"restic init && {backup}").stderr
+    assert f"not saved: {old}/media (by its label)" in shell(engine, old, f"restic init && {backup}").stderr
     committed = (data_of(engine, "shop_data") / "rows").read_text().count("row")
     summary = json.loads(shell(engine, old, backup).stdout.splitlines()[-1])
     assert summary["data_added"] < 24 << 20, "restic's chunks have up to 8 MiB, and both ends of the archive change"
@@ -93,7 +93,7 @@ def test_an_import_writes_only_a_complete_archive_and_only_to_its_destination(en
         ("/snapshots/import?project=shop", archive, f"for each folder of the archive: {config}"),
         ("/snapshots/import?project=wiki", archive, "is of the project shop"),
         (f"{route}{config}={config}", archive, "is not empty"),
-        (f"{route}{config}=/etc/new", archive, "system directory"),
+        (f"{route}{config}=/etc/ssl/new", archive, "system directory"),
         (f"{route}{config}={tmp_path}/no/parent", archive, f"{tmp_path}/no/parent: cannot create folder"),
         (f"{route}{config}={target}", without_end, "cut off"),
         (f"{route}{config}={target}", b"junk" * 1000, "not an uncompressed archive of a project"),
@@ -212,7 +212,7 @@ def test_an_export_fails_if_a_folder_is_gone_or_exchanged(engine: Engine, tmp_pa
     engine.cli("run", "-d", "--name", "db", *OF_SHOP, "-v", f"{folder}:/data", "busybox", "sleep", "1000")
     assert engine.out("snapshot", "create", "--project", "shop", "--name", "one") == f"{folder}@one"
     folder.rename(tmp_path / "away")
-    assert f"the path {folder} of db is gone" in refusal(engine, "POST", route)
+    assert f"the folder {folder} of db is gone" in refusal(engine, "POST", route)
     folder.mkdir()
     assert "is not the one on which it has started" in refusal(engine, "POST", route)
     (tmp_path / "away").rename(folder)
@@ -230,10 +230,16 @@ def test_the_archive_of_a_project_is_not_imported_as_one_volume(engine: Engine) 
     assert engine.request("POST", route, own)[0] == 201
 
 
-def test_a_backup_does_not_suggest_a_label_for_a_single_file(engine: Engine, tmp_path: Path) -> None:
-    (tmp_path / "file").touch()
-    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}/file:/file", "-v", "data:/data", "busybox")
-    assert "single files cannot be saved" in engine.cli("snapshot", "create", "--project", "shop").stderr
+def test_a_single_file_is_exported_and_imported(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("rows")
+    os.chown(tmp_path / "file", 33, 44)
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}/file:/file", "busybox")
+    engine.cli("snapshot", "export", "--project", "shop", "-o", str(tmp_path / "shop.tar"))
+    command = ("snapshot", "import", "--project", "shop", "-i", str(tmp_path / "shop.tar"), "--folder")
+    assert "is not empty" in engine.cli(*command, f"{tmp_path}/file", check=False).stderr
+    assert "system file" in engine.cli(*command, f"{tmp_path}/file=/etc/ld.so.forged", check=False).stderr
+    engine.cli(*command, f"{tmp_path}/file={tmp_path}/copy")
+    assert ((tmp_path / "copy").read_text(), (tmp_path / "copy").stat().st_uid) == ("rows", 33)
 
 
 def test_an_export_has_a_volume_that_is_large_or_left_out_or_that_others_use(tmp_path: Path) -> None:

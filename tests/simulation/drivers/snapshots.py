@@ -6,7 +6,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile
-from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
+from engine.aggregates.values.volume.path_info import PathInfo
+from engine.drivers.interfaces.snapshots import CopySize, Freeze, Progress, StopWriters, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
 
@@ -72,10 +73,12 @@ class SimulatedSnapshotFiles(Part):
             return SingleFile(path, identity) if path in self.machine.single_files else Folder(path, identity)
         raise DriverError("cannot open folder", "no such file or directory", kind=ErrorKind.NOT_FOUND)
 
-    async def kind_of(self, path: str) -> PathKind:
-        if path in self.machine.single_files:
-            return PathKind.FILE
-        return PathKind.FOLDER if self.machine.folder_identities.get(path, "1") else PathKind.MISSING
+    async def examine(self, path: str, real_path: str) -> PathInfo:
+        exists = bool(self.machine.folder_identities.get(real_path, "1"))
+        return PathInfo(exists=exists, is_file=real_path in self.machine.single_files)
+
+    async def paths_without_data(self) -> Sequence[str]:
+        return ()
 
     async def mount_points_of(self, folder: str) -> Sequence[str]:
         return ()
@@ -100,7 +103,7 @@ class SimulatedSnapshotFiles(Part):
         return "nfs" if data.name in self.machine.shares else ""
 
     async def is_empty(self, data: Data) -> bool:
-        raise NotImplementedError("only data on a share is asked for")
+        return not self.machine.file_bytes.get(data.name)
 
     async def real_path(self, path: str) -> str:
         return path

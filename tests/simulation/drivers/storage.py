@@ -14,6 +14,7 @@ from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, KeptID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.volume.resolved_path import ResolvedPath
+from engine.drivers.interfaces.host import MountChange
 from engine.drivers.interfaces.kept import KeptUsage
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.runtime import RootFilesystem
@@ -314,8 +315,8 @@ class SimulatedProcessTable(Part):
     async def files_being_written(self, pids: Sequence[int], prefix: str) -> Sequence[str]:
         return sorted(path for path in self.machine.open_files if path.startswith(prefix))
 
-    async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
-        return False
+    async def mount_change(self, pid: int, destination: str, source: str, others: Collection[str]) -> MountChange:
+        return MountChange.NONE
 
     async def port_user(self, port: int, protocol: str, addresses: Collection[str]) -> None:
         return None

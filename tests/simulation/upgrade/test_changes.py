@@ -73,8 +73,8 @@ def test_a_new_image_is_an_update_and_has_its_version_in_the_message(tell: Any) 
     [
         (BOTH, {"FailedPulls": {"db": "denied"}}, "the pull of db has failed: denied"),
         (BOTH, {"FailedBuilds": ["app"]}, "an image of app cannot be built"),
-        (changed(BOTH, "db", mounts=("other:/data",)), {}, f"/data of db would get other instead of {VOLUME}"),
-        (changed(BOTH, "db", mounts=()), {}, f"/data of db would get nothing instead of {VOLUME}"),
+        (changed(BOTH, "db", mounts=("other:/data",)), {}, f"an empty /data, from other instead of {VOLUME}"),
+        (changed(BOTH, "db", mounts=()), {}, f"db would start with an empty /data, because {VOLUME} is"),
     ],
 )
 def test_a_part_with_an_error_is_left_out_and_the_others_are_updated(

@@ -25,7 +25,7 @@ def service(*mounts: str, label: str = "") -> Service:
     [
         (service("one:/a", "/srv/two:/b", "three:/c:ro"), service("four:/d"), "/srv/two, four, one"),
         (service("/srv/a:/a"), service("/srv/a/b:/b"), "/srv/a"),
-        (service("one:/a", "/srv/file:/b"), service(), "one"),
+        (service("one:/a", "/srv/file:/b"), service(), "/srv/file, one"),
         (service("one:/a", "two:/b", label="-/b"), service("two:/c"), "one"),
         (service("one:/a"), service("two:/a", label="-/a"), "one"),
         (service("/srv/a:/a", label="-/a"), service("/srv/a/b:/b"), "/srv/a/b"),

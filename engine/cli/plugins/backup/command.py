@@ -13,7 +13,7 @@ from engine.cli.plugins.backup.restore import Restore
 from engine.cli.plugins.backup.save import Backup
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import PROJECT_OPTIONS
-from engine.cli.plugins.output import say
+from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.plugin import Argument, Command, run_plugin
 from engine.cli.plugins.projects import duration_of, projects_in_folder
 
@@ -26,15 +26,17 @@ def _back_up(client: Client, arguments: Namespace) -> None:
         try:
             every_ns = duration_of("--every", arguments.every)
             backup = Backup(client, arguments)
-            data_root = _own_data_root(client)
-            backup_id = backup.save(run.enter_context(backup.start(every_ns)), data_root)
+            _check_same_host(client)
+            backup_id = backup.save(run.enter_context(backup.start(every_ns)))
         except BaseException as error:
             _report_failure(client, arguments, backup, _failure_of(error), every_ns)
             if isinstance(error, CommandError | OSError):
                 raise CommandError(f"The backup has failed: {_failure_of(error)}") from error
             raise
         client.post_json(_path(backup.project, "/report"), {"Run": backup.run_id, "BackupId": backup_id})
-    say(f"The backup {backup_id} of {backup.project} is complete. {backup.summary()}")
+    print_warnings([f"the backup lacks {sentence}." for sentence in backup.undecided])
+    result = "is stored, but lacks what the warnings name" if backup.undecided else "is complete"
+    say(f"The backup {backup_id} of {backup.project} {result}. {backup.summary()}")
 
 
 def _failure_of(error: BaseException) -> str:
@@ -53,19 +55,19 @@ def _report_failure(client: Client, arguments: Namespace, backup: Backup | None,
             client.post_json(_path(project, "/report"), report)
 
 
-def _own_data_root(client: Client) -> str:
-    """Return the engine's data root. Raises CommandError unless this process sees the same files, as the same user."""
+def _check_same_host(client: Client) -> None:
+    """Raise CommandError unless this process sees the same files as the engine, as the same user."""
     info = client.json("GET", "/info")
     path = Path(info["DockerRootDir"], "engine-id")
     with suppress(OSError, ValueError):
         if path.read_text(encoding="ascii").strip() == info["ID"] and path.stat().st_uid == os.geteuid():
-            return str(path.parent)
+            return
     raise CommandError("`docker backup` must run on the engine's host and as the engine's user, which is usually root.")
 
 
 def _restore(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    _own_data_root(client)
+    _check_same_host(client)
     Restore(client, arguments).run()
 
 
@@ -85,7 +87,7 @@ PLUGIN = Command(
     _back_up,
     (
         *PROJECT_OPTIONS,
-        Argument("--exclude", "do not save this path of the host, or of a label's -PATH; repeatable", "PATH", "*"),
+        Argument("--exclude", "do not save this volume, path of the host, or label's -PATH; repeatable", "PATH", "*"),
         Argument("--every", "warn if no backup succeeds for twice this time, such as 1d", "DURATION"),
     ),
     subcommands=(

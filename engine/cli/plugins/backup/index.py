@@ -84,6 +84,8 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         env_files: The files that `--env-file` has named.
         archives: The part of each archive that the backup has.
         data: The volumes and folders in the archive of the snapshot.
+        data_files: The single files among them.
+        links: The target of each symbolic link in the path of something that is saved, by the link's path.
         files: The SHA-256 of each single file.
         networks: The body of the request that creates each external network.
         volumes: The body of the request for each external volume without saved files.
@@ -109,6 +111,8 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     differences: list[str]
     unsaved: list[str]
     fixed_subnets: list[str] = []
+    data_files: list[Path] = []
+    links: dict[Path, str] = {}
 
 
 def decode_index(text: bytes) -> Index:

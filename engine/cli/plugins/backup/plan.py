@@ -52,7 +52,7 @@ class RestorePlan:
             raise CommandError("Two parts of the backup would go to the same place.")
         self.key = hashlib.sha256(json.dumps([backup_id, self.places]).encode()).hexdigest()
         answer = client.post_json(f"/backups/{index.project}/check", {"Paths": self.paths})
-        self._kinds: Mapping[str, str] = answer["Kinds"]
+        self._system_paths: Collection[str] = answer["SystemPaths"]
         self.is_repeated = answer["Key"] == self.key
         self._claimed: Mapping[str, str] = answer["Folders"] if self.is_repeated else {}
         self.has_data = self.is_repeated and answer["HasData"] and all(map(self._is_imported, self.written(index.data)))
@@ -131,11 +131,14 @@ class RestorePlan:
 
     def _about_path(self, source: str, place: str) -> str:
         option = f"--folder {shlex.quote(source)}="
-        if self._kinds[place] == "system":
+        if place in self._system_paths:
             return f"{place} is a system path. Choose another one with `{option}NEW`, or leave it out with `{option}`."
         if source in self._index.files:
             is_free = not has_entry(place) or (is_file(place) and _digest_of(place) == self._index.files[source])
             problem = "exists, and differs from the backup"
+        elif source in self._index.data_files:
+            is_free = not has_entry(place) or (is_file(place) and not os.stat(place).st_size)
+            problem = "exists"
         else:
             is_free = not has_entry(place) or (
                 is_directory(place) and (not names_in(place) if source in self._index.data else self._is_free(place))
@@ -146,7 +149,7 @@ class RestorePlan:
     def _is_imported(self, place: str) -> bool:
         if is_volume(place):
             return objects.find(self._client, "volumes", place) is not None
-        return self._claimed.get(place) == identity_of(place)
+        return is_file(place) or self._claimed.get(place) == identity_of(place)
 
     def _is_free(self, folder: str) -> bool:
         """Return whether this restore has taken a folder, or it has no files except in the places of other sources.

@@ -20,6 +20,7 @@ class ProjectFiles(NamedTuple):
     """Absolute paths.
 
     Attributes:
+        folder: The project's folder. It may contain symbolic links.
         named: The Compose files that an option or the environment names.
         compose: All Compose files.
         env: All files with variables.
@@ -50,7 +51,7 @@ def find_files(compose: Compose, arguments: Namespace) -> ProjectFiles:
         raise CommandError(f"{start} has no Compose file: run `docker backup` in the project's folder, or use -f.")
     if not named:
         found += _existing(start, _OVERRIDES)
-    folder = os.path.realpath(start if arguments.project_directory else os.path.dirname(found[0]))
+    folder = os.path.abspath(start if arguments.project_directory else os.path.dirname(found[0]))
     env += (*_existing(folder, (".env",)), *_env_files(compose.model_with_env_files()))
     return ProjectFiles(folder, named, found, env)
 

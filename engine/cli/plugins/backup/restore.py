@@ -18,7 +18,7 @@ from functools import partial
 from typing import IO, Any
 
 from engine.cli.plugins.backup import objects
-from engine.cli.plugins.backup.index import DATA, FILES, IMAGES, Image, Tree, decode_index, is_volume
+from engine.cli.plugins.backup.index import DATA, FILES, IMAGES, Image, Tree, decode_index, is_volume, is_within
 from engine.cli.plugins.backup.plan import RestorePlan, identity_of
 from engine.cli.plugins.backup.restic import Part, Restic
 from engine.cli.plugins.backup.single_files import CHUNK_BYTES
@@ -26,7 +26,7 @@ from engine.cli.plugins.backup.unpack import opened_folder, unpack_files, unpack
 from engine.cli.plugins.client import Client, CommandError, ForbiddenError
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
-from engine.lib.files import is_directory
+from engine.lib.files import has_entry, is_directory
 
 INDEX_BYTES_MAX = 64 << 20
 VOLUME_S = 30
@@ -98,9 +98,13 @@ class Restore:
         when = f"{backup.time.astimezone():%Y-%m-%d %H:%M}"
         yield f"The backup {backup.ids[0][:8]} of {self._project} was made on {backup.host} at {when}. It restores:"
         for source, place in self._plan.places.items():
-            kind = "volume" if is_volume(source) else "file" if source in index.files else "folder"
+            kind = (
+                "volume" if is_volume(source) else "file" if source in (*index.files, *index.data_files) else "folder"
+            )
             where = "" if place == source else f" to {place}" if place else ": kept as it is"
             yield f"  {kind} {source}{where}"
+        for path, target in self._missing_links().items():
+            yield f"  link {path} to {target}"
         for image in index.images:
             yield f"  image {', '.join(image.names) or image.image_id} from {image.digest or 'the backup'}"
         for kind, settings in (("network", index.networks), ("volume", index.volumes)):
@@ -124,10 +128,25 @@ class Restore:
         if files := {source: plan.places[source] for source in index.files if plan.places[source]}:
             with self._restic.reading(self._archives[FILES], self._restic.path_of(FILES)) as archive:
                 unpack_files(archive, files, index.files)
+        self._create_links()
         os.sync()
         # The images are last, so that a registry that has gone does not keep the data from its owner.
         self._restore_images()
         self._create_placeholders()
+
+    def _missing_links(self) -> dict[str, str]:
+        """Return the links that lead to a restored place, and that no restored folder has brought back."""
+        places = [place for source, place in self._plan.places.items() if place == source]
+        return {
+            path: target
+            for path, target in self._index.links.items()
+            if not has_entry(path) and any(is_within(place, os.path.realpath(target)) for place in places)
+        }
+
+    def _create_links(self) -> None:
+        for path, target in self._missing_links().items():
+            with opened_folder(os.path.dirname(path)) as parent:
+                os.symlink(target, os.path.basename(path), dir_fd=parent)
 
     def _create_network(self, name: str) -> None:
         """Create an external network. A project that was restored earlier may have been given its subnet."""
@@ -171,7 +190,11 @@ class Restore:
         plan = self._plan
         data = self._index.data
         say("Restoring the data.")
-        self._claim([place for place in plan.written(data) if not is_volume(place)])
+        files = plan.written(self._index.data_files)
+        self._claim([place for place in plan.written(data) if not is_volume(place) and place not in files])
+        for file in files:
+            with opened_folder(os.path.dirname(file)):
+                pass
         query = {
             "project": self._project,
             "restore": plan.key,

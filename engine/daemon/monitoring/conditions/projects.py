@@ -38,16 +38,20 @@ def upgrades(views: Views) -> Iterator[Condition]:
 
 
 def backups(store: StateStore) -> Iterator[Condition]:
-    """Report each Compose project whose last backup has failed, or whose next backup is overdue.
+    """Report each Compose project whose last backup has failed or lacks data, or whose next backup is overdue.
 
-    An overdue backup is not reported for a project without containers.
+    Only a failure is reported for a project without containers.
     """
     now_ns = store.clock.now_ns()
     for state in store.views.backups:
         project = state.project
         causes = [f"the last backup of {project} has failed: {state.failure}"] if state.failure else []
         remedy = "The next `docker backup` that succeeds ends this warning."
-        if state.is_overdue(now_ns) and store.views.containers.of_scope(f"project/{project}"):
+        is_deployed = bool(store.views.containers.of_scope(f"project/{project}"))
+        if state.undecided and is_deployed and not state.failure:
+            causes.append(f"the last backup of {project} lacks {'; and '.join(state.undecided)}")
+            remedy = "The next `docker backup` after that ends this warning."
+        if state.is_overdue(now_ns) and is_deployed:
             age = human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
             causes.insert(0, f"no backup of {project} has succeeded for {age}")
             remedy = f"Check its timer. {remedy} If none is wanted, run `docker backup reset {project}`."

@@ -19,9 +19,9 @@ from typing import Any
 
 import trio
 
-from engine.drivers.interfaces.host import PortUser
+from engine.drivers.interfaces.host import MountChange, PortUser
 from engine.drivers.linux import mountinfo
-from engine.drivers.linux.host import listing, shells, user_paths
+from engine.drivers.linux.host import listing, shells
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
@@ -90,10 +90,11 @@ class ProcessTable:
         except OSError as error:
             raise DriverError("snapshot", f"cannot list the open files of a container: {error}") from error
 
-    async def has_other_mount(self, pid: int, destination: str, source: str) -> bool:
+    async def mount_change(self, pid: int, destination: str, source: str, others: Collection[str]) -> MountChange:
         try:
-            real_path = await user_paths.access(source, partial(os.path.realpath, source))
-            return await trio.to_thread.run_sync(_has_other_mount, pid, destination, real_path, limiter=self._listings)
+            return await trio.to_thread.run_sync(
+                _mount_change, pid, destination, source, others, limiter=self._listings
+            )
         except OSError as error:
             raise DriverError("snapshot", f"cannot list the mounts of a container: {error}") from error
 
@@ -115,26 +116,44 @@ class ProcessTable:
         return table(result.stdout.decode(errors="replace"), pids)
 
 
-def _has_other_mount(pid: int, destination: str, source: str) -> bool:
+def _mount_change(pid: int, destination: str, source: str, others: Collection[str]) -> MountChange:
     """Compare tables of mounts. They follow a renamed or removed folder, and need no access to the container."""
     try:
         inside = list(mountinfo.read(f"/proc/{pid}/mountinfo"))
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ESRCH, errno.EINVAL):  # The process has ended.
-            return False
+            return MountChange.NONE
         raise
     path = PurePath(source)
     on_host = list(mountinfo.read())
     present = [mount for mount in inside if mount.mount_point == destination]
     above = [mount for mount in on_host if path.is_relative_to(mount.mount_point)]
     if not present or not above:
-        return False
-    below = (mount.mount_point.removeprefix(source) for mount in on_host if mount.mount_point.startswith(f"{source}/"))
-    if not {destination + relative for relative in below} <= {mount.mount_point for mount in inside}:
-        return True  # It writes to the folder that a newer mount hides.
+        return MountChange.NONE
     holder = max(reversed(above), key=lambda mount: len(mount.mount_point))
-    expected = (holder.device, str(holder.root / path.relative_to(holder.mount_point)))
-    return all((mount.device, mount.root) != expected for mount in present)
+    roots = [mount.root for mount in present if mount.device == holder.device]
+    below = {
+        destination + mount.mount_point.removeprefix(source)
+        for mount in on_host
+        if mount.mount_point.startswith(f"{source}/")
+    }
+    has_new_disk = not below <= {mount.mount_point for mount in inside}
+    # Only disks count as lost, because a container may mount other file systems itself.
+    inner = [other for other in others if other.startswith(f"{destination}/")]
+    has_lost_disk = any(
+        mount.mount_point.startswith(f"{destination}/")
+        and mount.mount_point not in below
+        and mount.source.startswith("/dev/")
+        and mount.source != "/dev/fuse"
+        and mount.device != holder.device
+        and not any(PurePath(mount.mount_point).is_relative_to(other) for other in inner)
+        for mount in inside
+    )
+    if not roots or has_new_disk or has_lost_disk:
+        return MountChange.OTHER_DISK
+    if str(holder.root / path.relative_to(holder.mount_point)) in roots:
+        return MountChange.NONE
+    return MountChange.DELETED if roots[-1].endswith("//deleted") else MountChange.MOVED
 
 
 def _listening_ports(pids: Sequence[int]) -> frozenset[int]:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import PurePath
 
 from engine.aggregates.values.volume.folders import Folder, SingleFile, is_within, overlap
-from engine.drivers.interfaces.snapshots import PathKind
+from engine.aggregates.values.volume.path_info import PathInfo, Zone
 from engine.drivers.linux import libc, mountinfo
 from engine.drivers.linux.host.user_paths import mount_points, trigger_automount
 from engine.drivers.linux.supervisor.kernel import open_without_links
@@ -33,6 +33,8 @@ _SYSTEM_DIRECTORIES = [
     *"/home /media /mnt /opt /srv /tmp /var/cache /var/home /var/log /var/tmp".split(),
 ]
 """Refused themselves. What lies in them is ordinary data."""
+TREES_WITHOUT_DATA = ("/dev", "/proc", "/run", "/sys")
+_TIME_ZONE_AND_MODULES = "/etc/localtime /etc/timezone /usr/share/zoneinfo /lib/modules /usr/lib/modules".split()
 
 
 def find_folder(path: str, roots: Sequence[str]) -> Folder:
@@ -58,19 +60,38 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
     return Folder(path, _identity_of(path))
 
 
-def kind_of(path: str, roots: Sequence[str]) -> PathKind:
-    """Return what a normalized path leads to. `roots` are the engine's directories."""
-    real_path = os.path.realpath(path)
-    is_of_engine = any(is_within(Folder(real_path), Folder(root)) for root in map(os.path.realpath, roots))
-    if is_system_path(Folder(path)) or is_system_path(Folder(real_path)) or is_of_engine:
-        return PathKind.SYSTEM
+def examine(path: str, real_path: str, roots: Sequence[str], volumes: str) -> PathInfo:
+    """Return what is at `real_path`, to which the normalized path `path` leads.
+
+    `roots` are the engine's directories, and `volumes` is the one among them that has the volumes.
+    """
     try:
-        trigger_automount(path)
-        if stat.S_ISDIR(os.stat(path).st_mode):
-            return PathKind.FOLDER
-        return PathKind.SYSTEM if is_system_path(SingleFile(real_path)) else PathKind.FILE
+        trigger_automount(real_path)
+        mode = os.lstat(real_path).st_mode
     except (FileNotFoundError, NotADirectoryError):
-        return PathKind.MISSING
+        return PathInfo(_zone_of(path, Folder(real_path), roots, volumes), exists=False)
+    if stat.S_ISDIR(mode):
+        return PathInfo(_zone_of(path, Folder(real_path), roots, volumes))
+    zone = _zone_of(path, SingleFile(real_path), roots, volumes) if stat.S_ISREG(mode) else Zone.NO_DATA
+    return PathInfo(zone, is_file=True)
+
+
+def _zone_of(path: str, place: Folder, roots: Sequence[str], volumes: str) -> Zone:
+    if is_within(place, Folder(os.path.realpath(volumes))):
+        return Zone.SYSTEM  # A volume is data, but only its name can give it a snapshot.
+    trees = (*TREES_WITHOUT_DATA, *_TIME_ZONE_AND_MODULES, *map(os.path.realpath, roots))
+    if any(is_within(place, Folder(tree)) for tree in trees) and not is_within(place, Folder(_REMOVABLE_DISKS)):
+        return Zone.NO_DATA
+    if is_system_path(place):
+        return Zone.SYSTEM
+    # A system path may itself be a link, as /var/lib/docker is if it was moved to another disk.
+    linked = (
+        os.path.realpath(tree) for tree in _SYSTEM_TREES if path != place.name and is_within(Folder(path), Folder(tree))
+    )
+    is_linked = any(is_within(place, Folder(tree)) for tree in linked) and not is_within(
+        place, Folder(_REMOVABLE_DISKS)
+    )
+    return Zone.SYSTEM if is_linked or (path != place.name and path in _SYSTEM_DIRECTORIES) else Zone.ORDINARY
 
 
 def make_folder(target: Folder, roots: Sequence[str]) -> Folder:

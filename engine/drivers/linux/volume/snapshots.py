@@ -29,8 +29,9 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, is_within
+from engine.aggregates.values.volume.path_info import PathInfo
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
-from engine.drivers.interfaces.snapshots import CopySize, Freeze, PathKind, Progress, StopWriters, TreeCopy
+from engine.drivers.interfaces.snapshots import CopySize, Freeze, Progress, StopWriters, TreeCopy
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
@@ -61,7 +62,7 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
-from engine.drivers.linux.volume.folders import find_folder, is_empty, kind_of, make_folder
+from engine.drivers.linux.volume.folders import TREES_WITHOUT_DATA, examine, find_folder, is_empty, make_folder
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.disk_thread import on_disk
@@ -112,9 +113,14 @@ class LinuxSnapshotFiles:
         with as_driver_error(f"{target.name}: cannot create {target.kind}"):
             return await user_paths.access(target.name, functools.partial(make_folder, target, self._roots))
 
-    async def kind_of(self, path: str) -> PathKind:
+    async def examine(self, path: str, real_path: str) -> PathInfo:
         with as_driver_error("cannot examine a bind"):
-            return await user_paths.access(path, functools.partial(kind_of, path, self._roots))
+            work = functools.partial(examine, path, real_path, self._roots, self._volumes)
+            return await user_paths.access(real_path, work)
+
+    async def paths_without_data(self) -> Sequence[str]:
+        with as_driver_error("cannot examine the engine's folders"):
+            return sorted({*TREES_WITHOUT_DATA, *await on_disk(list, map(os.path.realpath, self._roots))})
 
     async def mount_points_of(self, folder: str) -> Sequence[str]:
         with as_driver_error("cannot examine a bind"):

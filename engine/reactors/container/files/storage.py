@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
@@ -105,7 +105,7 @@ class ContainerStorage:
                 sources. Two instances would damage the data. Or a container has redirected a bind source.
         """
         await self.mounts.wait_for_data(state)
-        resolved_binds = await self._resolve_binds(state)
+        resolved_binds = await self.resolve_binds(state)
         for point in state.mounts:
             if point.type == "volume":
                 await self.mounts.mount(VolumeName(point.name))
@@ -119,8 +119,14 @@ class ContainerStorage:
         points = (_at_real_path(point, resolved_binds) for point in state.mounts)
         return PreparedMounts(self.sources(points), resolved_binds)
 
-    async def _resolve_binds(self, state: ContainerState) -> dict[str, ResolvedPath]:
-        """Return where each bind source leads. Raises Rejected if a container may have redirected one."""
+    async def resolve_binds(
+        self, state: ContainerState, is_removed: Callable[[str], bool] = lambda _: False
+    ) -> dict[str, ResolvedPath]:
+        """Return where each bind source leads.
+
+        Raises:
+            Rejected: A container may have redirected one, and `is_removed` is false for the path of that link.
+        """
         views = self._store.views
         resolved_binds: dict[str, ResolvedPath] = {}
         for point in state.mounts:
@@ -128,7 +134,8 @@ class ContainerStorage:
             if not source or source in resolved_binds:
                 continue
             now = await self._paths.resolve(source)
-            if redirect := find_redirect(source, now, last_resolved(state, source, views), writers_of_host(views)):
+            redirect = find_redirect(source, now, last_resolved(state, source, views), writers_of_host(views))
+            if redirect is not None and not is_removed(redirect.link.path):
                 raise Rejected(Reason.CONFLICT, f"container {state.name}: {redirect.message}")
             resolved_binds[source] = now
         return resolved_binds
@@ -175,7 +182,7 @@ class ContainerStorage:
         `docker cp` needs them to access the files of a stopped container.
         """
         await wait_for_restored_volumes(self._store, state)
-        await self._resolve_binds(state)
+        await self.resolve_binds(state)
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:

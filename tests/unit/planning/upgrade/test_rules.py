@@ -14,14 +14,15 @@ from engine.aggregates.upgrade import DropUpgrade
 from engine.aggregates.values.upgrade import Baseline, Breakage, Sighting
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.config.daemon import DaemonConfig
+from engine.formats.project.inventory import Inventory, Purpose
+from engine.planning.project.services import WantedService
 from engine.planning.upgrade import messages, targets
 from engine.planning.upgrade.check import Check, Expectation, Limits
-from engine.planning.upgrade.data import ProjectMounts
 from engine.planning.upgrade.members import Observation
 from engine.planning.upgrade.parts import parts_of
 from engine.planning.upgrade.plan import Facts, UpgradePlan
 from engine.planning.upgrade.tags import Answer
-from engine.planning.upgrade.wanted import UpgradeRequest, WantedMount, WantedService
+from engine.planning.upgrade.wanted import UpgradeRequest
 from engine.projections.views import Views
 from tests.support.parts.views import claims_of
 from tests.unit.planning.data.objects import container, history, image, member, put, service, upgrade
@@ -43,18 +44,11 @@ def test_dependencies_and_covered_data_connect_services(needs: Any, mounts: Any,
     assert list(map("".join, parts)) == expected.split()
 
 
-def test_a_left_out_folder_is_no_part_of_the_covered_one_around_it(views: Views) -> None:
-    sources = {"/a": "/srv", "/b": "/srv/media", "/c": "/srv/media/index", "/d": "/srv/config"}
-    mounts = {path: WantedMount(source=source) for path, source in sources.items()}
-    found = ProjectMounts([], {"app": WantedService(mounts=mounts, labels={"ishmael.snapshot": "-/b"})}, views)
-    assert found.covered(()) == [Folder("/srv"), Folder("/srv/media/index")]
-    assert found.left_out_of("/srv") == ("/media",)
-
-
 def plan_of(views: Views, wanted: WantedService, state: Any = None, **options: Any) -> UpgradePlan:
     put(views, container(labels=service("app")), image())
     request = UpgradeRequest(services={"app": wanted}, **options)
-    return UpgradePlan(state or history(), request, Facts(ProjectMounts([], {}, views), [], {}, 0), views)
+    inventory = Inventory(project="shop", purpose=Purpose.UPGRADE, services=("app",), entries={})
+    return UpgradePlan(state or history(), request, Facts(inventory, (), {}, 0), views)
 
 
 def test_a_run_names_the_settings_that_it_cannot_compare(views: Views) -> None:

@@ -8,8 +8,9 @@ import pytest
 
 from engine.aggregates.values.upgrade import Sighting
 from engine.cli.plugins import compose_model
+from engine.planning.project.services import WantedService
 from engine.planning.upgrade.tags import Problem, answer_of, sightings_after
-from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages, WantedService
+from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import container, history, image, put, service
 

@@ -1,0 +1,1 @@
+"""Surveys the paths of Compose projects, and takes snapshots of whole projects."""

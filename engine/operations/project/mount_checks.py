@@ -1,0 +1,107 @@
+"""Checks that each bind source of a project is still the one that its container has."""
+
+from __future__ import annotations
+
+import posixpath
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.upgrade import Omission
+from engine.drivers.interfaces.host import MountChange, ProcessTable
+from engine.drivers.interfaces.snapshots import SnapshotReader
+from engine.drivers.interfaces.volume import HostPathReader
+from engine.eventlog.store import StateStore
+from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method, Mount, Purpose
+from engine.planning.project.inventory import data_of
+from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
+from engine.planning.project.refusals import refusal
+
+_UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
+
+
+class MountChecks:
+    """Compares the mounts of containers with the host. Methods raise DriverError."""
+
+    def __init__(
+        self, store: StateStore, files: SnapshotReader, paths: HostPathReader, processes: ProcessTable
+    ) -> None:
+        self._store = store
+        self._files = files
+        self._paths = paths
+        self._processes = processes
+
+    async def refusals(self, inventory: Inventory) -> list[Omission]:
+        """Return a refusal for each source that is gone, was replaced, or was redirected by a container."""
+        found = []
+        for entry in inventory:
+            if entry.kind is Kind.VOLUME or entry.obstacle is not None:
+                continue
+            for mount in entry.mounts:
+                state = self._store.views.containers.get(mount.container_id)
+                if state is not None and (problem := await self._problem(inventory, entry, mount, state)):
+                    found.append(refusal(f"source {entry.source}", *problem))
+                    break
+        return found
+
+    async def _problem(
+        self, inventory: Inventory, entry: Entry, mount: Mount, state: ContainerState
+    ) -> tuple[str, str] | None:
+        """Return what is wrong with a container's mount, and the remedy.
+
+        No remedy creates a container anew, because that would deploy a waiting release without a snapshot.
+        """
+        views = self._store.views
+        point = next(point for point in state.mounts if point.destination == mount.path)
+        source = bind_source(point, views)
+        earlier = last_resolved(state, source, views)
+        if earlier is not None and earlier.real_path != entry.source and entry.category is not Category.EXCLUDED:
+            now = await self._paths.resolve(source)
+            if redirect := find_redirect(source, now, earlier, writers_of_host(views)):
+                return redirect.message, ""
+        if not state.has_been_started or not _is_checked(inventory, entry, mount):
+            return None
+        restart = f"run `docker restart {state.name}`"
+        subject = f"the {entry.kind.value} {mount.source} of {state.name}"
+        needs_files = mount.is_writable or entry.category is Category.LEFT_OUT
+        if not entry.exists and needs_files:
+            return (
+                f"{subject} is gone",
+                f"Mount its disk or move it back. If it is gone for good, create it and {restart}.",
+            )
+        if not state.alive:
+            return None
+        others = [other.destination for other in state.mounts]
+        path = posixpath.join(entry.source, point.subpath).rstrip("/") or "/"
+        change = await self._processes.mount_change(state.pid, mount.path, path, others)
+        if await self._matters(change, entry, mount):
+            remedy = f"Mount its disk or move it back. If the change was meant, {restart}."
+            return f"{subject} is not the one on which it has started", remedy
+        if earlier is None and mount.source != entry.source and mount.is_writable and entry.method is Method.SNAPSHOT:
+            # Without the record of its start, a snapshot would not know that it must pause this container.
+            return (
+                f"{subject} has a symbolic link in its path, and its start has not recorded that",
+                f"Once, {restart}.",
+            )
+        return None
+
+    async def _matters(self, change: MountChange, entry: Entry, mount: Mount) -> bool:
+        """Return whether a change means that the path lacks the files of the container.
+
+        Editors replace single files, and git and rsync replace folders. That is harmless if nothing is written there.
+        """
+        if change in (MountChange.NONE, MountChange.OTHER_DISK):
+            return change is MountChange.OTHER_DISK
+        if entry.kind is Kind.FILE:
+            return False
+        if mount.is_writable:
+            return True
+        return change is MountChange.MOVED and await self._files.is_empty(data_of(entry))
+
+
+def _is_checked(inventory: Inventory, entry: Entry, mount: Mount) -> bool:
+    if entry.category in _UNCHECKED:
+        return False
+    if inventory.purpose is not Purpose.UPGRADE:
+        return entry.method is not Method.NONE
+    # No new container gets the data of an orphan, or a read-only folder that the Compose file no longer names.
+    is_in_file = any(not other.container_id for other in entry.mounts)
+    return mount.service in inventory.services and (mount.is_writable or is_in_file)

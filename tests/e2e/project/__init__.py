@@ -1,0 +1,1 @@
+"""What upgrades and backups save of a project, with real engines."""

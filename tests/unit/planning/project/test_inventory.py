@@ -1,0 +1,151 @@
+"""Each file that a project can reach is saved exactly once, or named (docs/reference/project-data.md)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import msgspec
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.aggregates.values.volume.path_info import Zone
+from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.volume.folders import examine
+from engine.formats.project.inventory import Category, Inventory, Kind, Method, Mount, Obstacle, Purpose
+from engine.formats.project.listing import describe
+from engine.operations.project.survey import ProjectSurveyor, SurveyRequest
+from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify
+from engine.planning.project.refusals import undecided
+from engine.planning.project.services import WantedMount, WantedService
+
+FOLDERS = ("shop", "shop/data", "shop/data/media", "shop/data/media/index", "shop/data-2", "disk", "disk/photos")
+LINKS = {"DATA": "shop/data", "shop/data/photos": "disk/photos", "disk/back": "shop/data/media", "conf": "disk/file"}
+SOURCES = (*FOLDERS, *LINKS, "DATA/media", "DATA/photos", "shop/file", "shop/data/file", "disk/back/index", "missing")
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("host").resolve()
+    for folder in FOLDERS:
+        (root / folder).mkdir()
+        (root / folder / "file").touch()
+    for link, target in LINKS.items():
+        (root / link).symlink_to(root / target)
+    return root
+
+
+def inventory_of(request: SurveyRequest) -> Inventory:
+    """Survey real folders for a project that has a Compose file and no containers, and decode it as a client does."""
+    views = Mock(containers=MagicMock(**{"of_scope.return_value": []}), volumes=MagicMock())
+    files = AsyncMock()
+    files.examine.side_effect = lambda path, real_path: examine(path, real_path, ["/engine"], "/engine/volumes")
+    files.paths_without_data.return_value = ()
+    surveyor = ProjectSurveyor(Mock(views=views), Mock(), Mock(), files, Mock(resolve=user_paths.resolve), Mock())
+    inventory = trio.run(surveyor.survey, request).inventory
+    return msgspec.json.decode(msgspec.json.encode(inventory), type=Inventory)
+
+
+def copies_of(inventory: Inventory, file: Path) -> Iterator[Method]:
+    """Yield the method of each snapshot and copy that would have a file."""
+    for method in (Method.SNAPSHOT, Method.COPY):
+        for tree in inventory.trees(method):
+            holes = (tree.source + hole for hole in inventory.relative_holes(tree))
+            if file.is_relative_to(tree.source) and not any(map(file.is_relative_to, holes)):
+                yield method
+
+
+@given(
+    mounts=st.lists(st.tuples(st.sampled_from(SOURCES), st.booleans(), st.sampled_from(("", "", "-"))), max_size=6),
+    purpose=st.sampled_from(Purpose),
+    data=st.data(),
+)
+def test_each_file_is_saved_once_or_named(
+    host: Path, mounts: Sequence[tuple[str, bool, str]], purpose: Purpose, data: st.DataObject
+) -> None:
+    services = {
+        f"service{number}": WantedService(
+            mounts={"/mount": WantedMount(source=str(host / source), is_writable=is_writable)},
+            labels={"ishmael.snapshot": "-/mount"} if sign else {},
+        )
+        for number, (source, is_writable, sign) in enumerate(mounts)
+    }
+    is_backup = purpose is Purpose.BACKUP
+    sources = [str(host / source) for source, _, _ in mounts]
+    excluded = data.draw(st.lists(st.sampled_from(sources), max_size=2)) if sources and is_backup else []
+    inventory = inventory_of(SurveyRequest("shop", purpose, services, (), str(host / "shop"), excluded))
+    not_saved = "".join(line for line in describe(inventory) if line.startswith("Not saved: "))
+    waived = [os.path.realpath(path) for path in (*excluded, *(host / source for source, _, sign in mounts if sign))]
+
+    for file in (host / folder / "file" for folder in FOLDERS):
+        reaching = [(place, rw) for source, rw, _ in mounts if file.is_relative_to(place := (host / source).resolve())]
+        is_writable = any(rw for _, rw in reaching)
+        copies = list(copies_of(inventory, file))
+        assert len(copies) <= 1
+        if is_writable and not any(map(file.is_relative_to, waived)):
+            assert copies == [Method.SNAPSHOT]
+        elif is_backup and (reaching or file.is_relative_to(host / "shop")):
+            assert copies or any(map(file.is_relative_to, map(os.path.realpath, excluded)))
+        if not copies and (is_writable or (is_backup and reaching)):
+            innermost = max((place for place, _ in reaching), key=lambda place: len(place.parts))
+            assert f" {innermost} (" in not_saved
+
+
+@pytest.mark.parametrize(
+    ("zone", "paths"),
+    [
+        (Zone.NO_DATA, "/dev/null /proc /sys/fs /run/docker.sock /var/run /etc/localtime /lib/modules /engine/layers"),
+        (Zone.SYSTEM, "/ /etc /etc/passwd /etc/ssl/certs /etc/cron.d /var/log /var/log/journal /run/media /root /srv"),
+        (Zone.SYSTEM, "/engine/volumes /engine/volumes/db/_data"),
+        (Zone.ORDINARY, "/etc/letsencrypt /etc/docker/compose/db /etc/apt/sources.list.d /run/media/anna/disk /srv/db"),
+    ],
+)
+def test_the_zone_of_a_path(zone: Zone, paths: str) -> None:
+    found = {path: examine(path, os.path.realpath(path), ["/engine"], "/engine/volumes").zone for path in paths.split()}
+    assert found == dict.fromkeys(paths.split(), zone)
+
+
+def backup_of(mounts: Mapping[str, bool], zones: Mapping[str, Zone] | None = None, **facts: Any) -> Inventory:
+    """Classify folders, which `mounts` maps to whether they are writable."""
+    sources = {"/srv/shop": SourceFacts(Kind.FOLDER)} | {
+        source: SourceFacts(
+            Kind.FOLDER,
+            (zones or {}).get(source, Zone.ORDINARY),
+            mounts=(Mount(service="app", path=f"/in{source}", source=source, is_writable=is_writable),),
+        )
+        for source, is_writable in mounts.items()
+    }
+    return classify(ProjectFacts("shop", Purpose.BACKUP, ("app",), sources, folder="/srv/shop", **facts))
+
+
+def test_a_copy_of_read_only_data_omits_and_names_other_projects() -> None:
+    foreign = {"/data/wiki": "wiki", "/films": "tv", "/srv/shop/other": "other"}
+    inventory = backup_of({"/data": False, "/films/new": False}, foreign=foreign, paths_without_data=["/data/engine"])
+    assert list(describe(inventory))[1:] == [
+        "Copied while in use: /data (without /data/engine), /srv/shop.",
+        "Not saved: /data/wiki (it belongs to the project wiki), /films/new (it belongs to the project tv).",
+    ]
+    assert inventory.relative_holes(inventory.entries["/data"]) == ("/engine", "/wiki")
+    assert not list(undecided(inventory))
+
+
+def test_a_writable_system_path_and_large_read_only_data_are_undecided() -> None:
+    mounts = {"/var/log": True, "/usr": False, "/films": False}
+    zones = {"/var/log": Zone.SYSTEM, "/usr": Zone.SYSTEM}
+    inventory = backup_of(mounts, zones, obstacles={"/films": Obstacle("too large", may_include=True)})
+    assert [sentence.partition(" ")[0] for sentence in undecided(inventory)] == ["/films", "/var/log"]
+    assert not list(undecided(backup_of(mounts, zones, excluded=["/films", "/var/log"])))
+
+
+def test_an_exclusion_drops_neither_the_folder_of_the_project_nor_a_mount_below() -> None:
+    inventory = backup_of({"/srv": True, "/srv/shop": True, "/srv/db": True}, excluded=["/srv", "/srv/shop"])
+    assert {entry.source: (entry.category, entry.method) for entry in inventory} == {
+        "/srv": (Category.EXCLUDED, Method.NONE),
+        "/srv/db": (Category.WRITABLE, Method.SNAPSHOT),
+        "/srv/shop": (Category.PROJECT_FOLDER, Method.COPY),
+    }
