@@ -64,7 +64,7 @@ class Host:
         self.engine: subprocess.Popen[bytes] | None = None
         plugins = [str(Path(sys.executable).parent), f"{TOOLS}/usr/libexec/docker/cli-plugins"]
         (root / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": plugins}))
-        (root / "daemon.json").write_text(json.dumps({"deployment-observation": 3}))
+        (root / "daemon.json").write_text(json.dumps({"upgrade-observation": 3}))
         (root / "compose.yaml").write_text(COMPOSE_FILE)
         (root / "compose.override.yaml").write_text("services: {web: {pull_policy: never}}")  # There is no network.
         self._environment = {

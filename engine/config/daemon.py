@@ -171,8 +171,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     live_restore: bool = True
     shutdown_timeout_s: int = 15
     dependency_timeout_s: int = DEPENDENCY_TIMEOUT_S
-    deployment_observation_s: int = 60
-    deployments_kept: int = 5
+    upgrade_observation_s: int = 60
+    upgrades_kept: int = 5
     folder_snapshot_bytes_max: int = FOLDER_SNAPSHOT_BYTES_MAX
     on_unhealthy: str = "none"
     checkpoint_timeout_s: int = 600
@@ -354,10 +354,10 @@ def _insecure_registry(entry: str) -> str:
 
 
 def _validate_restarts(config: DaemonConfig) -> None:
-    if not 0 <= config.deployment_observation_s <= 86_400:
-        raise ConfigError(f"invalid deployment-observation: {config.deployment_observation_s}: use 0 to 86400 seconds")
-    if not 0 <= config.deployments_kept <= 1000:
-        raise ConfigError(f"invalid deployments-kept: {config.deployments_kept}: use 0 to 1000")
+    if not 0 <= config.upgrade_observation_s <= 86_400:
+        raise ConfigError(f"invalid upgrade-observation: {config.upgrade_observation_s}: use 0 to 86400 seconds")
+    if not 0 <= config.upgrades_kept <= 1000:
+        raise ConfigError(f"invalid upgrades-kept: {config.upgrades_kept}: use 0 to 1000")
     if not 0 <= config.dependency_timeout_s <= 86_400:
         raise ConfigError(f"invalid dependency-timeout: {config.dependency_timeout_s}: use 0 to 86400 seconds")
     if config.on_unhealthy not in ON_UNHEALTHY_CHOICES:

@@ -113,7 +113,9 @@ def _refuse(
 
 ABSENT_FEATURES = ("time-namespaces",)
 """Features of dockerd that this engine lacks. Names that dockerd does not know have no effect there either."""
-LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"}
+FORMER_NAMES = {"upgrade-observation": "deployment-observation", "upgrades-kept": "deployments-kept"}
+"""The names that options had up to version 0.7, which still work as flags and as keys."""
+LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"} | {old: new for new, old in FORMER_NAMES.items()}
 
 OPTIONS: tuple[Option, ...] = (
     _option("host", Kind.LIST, "sockets to listen on: unix://, tcp://, fd://", key="hosts", short="H"),
@@ -143,13 +145,13 @@ OPTIONS: tuple[Option, ...] = (
         field="dependency_timeout_s",
     ),
     _option(
-        "deployment-observation",
+        "upgrade-observation",
         Kind.NUMBER,
         "seconds that a project must work without a break before `docker upgrade` keeps the new version",
-        field="deployment_observation_s",
+        field="upgrade_observation_s",
     ),
     _option(
-        "deployments-kept",
+        "upgrades-kept",
         Kind.NUMBER,
         "earlier upgrades that `docker rollback --to` can take back, besides the last one",
     ),

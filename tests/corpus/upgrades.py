@@ -263,7 +263,7 @@ def run_share(
 ) -> None:
     """Run one case after the other, each on a new host, until `count` of all have started."""
     clients = {name: os.path.realpath(path) for name, path in (find_plugins() | {"docker": tool("docker")}).items()}
-    daemon = [sys.executable, "-m", "engine", "--deployment-observation=1", "--deployments-kept=0"]
+    daemon = [sys.executable, "-m", "engine", "--upgrade-observation=1", "--upgrades-kept=0"]
     setup = msgspec.json.encode(Setup(daemon, str(ROOT), clients, str(files))).decode()
     visible = [files, *(Path(client).parent for client in clients.values())]
     while endings.total() - endings[Ending.NOT_STARTED] < count and (drawn := next(cases, None)):

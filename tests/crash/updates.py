@@ -190,7 +190,7 @@ def main() -> None:
     image_archive()  # An engine's network namespace cannot download its packages.
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
-        running_engine("--deployment-observation=15", "--dependency-timeout=20") as engine,
+        running_engine("--upgrade-observation=15", "--dependency-timeout=20") as engine,
         standing_in(engine.name),
     ):
         shop = Shop(engine, Path(folder, "old"))

@@ -282,7 +282,7 @@ class Engine(Daemon):
             *((f"--add-runtime=runc={self.runc.path}", "--default-runtime=runc") if self.runc else ()),
             "-H", f"unix://{self.socket}", "--data-root", str(self.root / "data"),
             "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"),
-            "--deployment-observation=0", *self.flags,
+            "--upgrade-observation=0", *self.flags,
         ]  # fmt: skip
 
     def launch(self) -> subprocess.Popen[bytes] | ForkedProcess:

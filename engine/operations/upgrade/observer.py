@@ -52,7 +52,7 @@ class ProjectObserver:
         """
         config = self._settings.config
         timeout_s = timeout_ns / SECOND_NS or config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S
-        return Limits(config.deployment_observation_s, timeout_s, is_fixed=timeout_ns > 0)
+        return Limits(config.upgrade_observation_s, timeout_s, is_fixed=timeout_ns > 0)
 
     def steady_since_ns(self) -> int:
         """Return the start of the observation period that ends now, in ns.

@@ -48,8 +48,8 @@ def drops(state: UpgradeState, views: Views, config: DaemonConfig, now_ns: int) 
     if (expires_at := expiry_of(state, views, config)) is not None and expires_at <= now_ns:
         return [ForgetProject(project=state.project)]
     others = [upgrade for upgrade in state.kept if upgrade not in protected(state)]
-    reason = f"only {config.deployments_kept} are kept besides the last one"
-    surplus = others[: max(0, len(others) - config.deployments_kept)]
+    reason = f"only {config.upgrades_kept} are kept besides the last one"
+    surplus = others[: max(0, len(others) - config.upgrades_kept)]
     return [DropUpgrade(project=state.project, number=upgrade.number, reason=reason) for upgrade in surplus]
 
 

@@ -152,7 +152,7 @@ def test_data_without_a_snapshot_fails_the_backup_with_the_remedy_of_an_upgrade(
 
 
 def test_the_snapshot_waits_for_an_upgrade_and_no_upgrade_waits_for_the_upload(tmp_path: Path) -> None:
-    with running_server(tmp_path, "--deployment-observation=1") as server:
+    with running_server(tmp_path, "--upgrade-observation=1") as server:
         server.run("restic init")
         server.deploy("shop", ROWS)
         file = tmp_path / "shop/compose.yaml"

@@ -34,7 +34,7 @@ def own_engine(tmp_path: Path) -> Iterator[Engine]:
 
 def test_first_steps(tmp_path: Path) -> None:
     (tmp_path / "compose.override.yaml").write_text("services: {web: {pull_policy: never}}")  # There is no registry.
-    with running_engine(config_flag(tmp_path / "etc"), "--deployment-observation=2") as engine:
+    with running_engine(config_flag(tmp_path / "etc"), "--upgrade-observation=2") as engine:
         install_plugin(engine)
         with Guide("getting-started/first-steps.md", tmp_path) as guide:
             guide.run(engine)

@@ -21,7 +21,7 @@ LEAVE_OUT = {"ishmael.snapshot": "-/media"}
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    with running_server(tmp_path, "--deployment-observation=1", "--folder-snapshot-limit=1MB") as server:
+    with running_server(tmp_path, "--upgrade-observation=1", "--folder-snapshot-limit=1MB") as server:
         yield server
 
 
@@ -90,7 +90,7 @@ def test_linked_folders_single_files_and_read_only_data_come_back_from_a_backup(
 
 def test_a_folder_below_etc_is_ordinary_data(tmp_path: Path) -> None:
     """The tests have a mount namespace of their own, so the machine's /etc stays as it is."""
-    with running_server(tmp_path, "--deployment-observation=1") as server:
+    with running_server(tmp_path, "--upgrade-observation=1") as server:
         server.run("mount -t tmpfs none /etc/opt")
         try:
             server.run("mkdir /etc/opt/db; echo row > /etc/opt/db/rows")

@@ -226,7 +226,7 @@ def test_the_upgrades_are_listed_and_a_rollback_asks_first(browser: Browser, tmp
         engine.wait_for(lambda: browser.run("document.querySelector('#plan').open"), 3 * DEADLINE_S)
         assert re.search(plan, browser.text("#plan"))
 
-    with running_engine("--deployment-observation=1") as engine:
+    with running_engine("--upgrade-observation=1") as engine:
         install_plugin(engine)
         install_cli_plugins(engine)
         first, second = release("1", "compose", f"--file={file}", "up", "-d"), release("2")

@@ -22,7 +22,7 @@ def deploy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deploy]:
 
     def deploy(services: Services, *flags: str, timeout_s: int = 300, is_current: bool = True) -> Site:
         engine = stack.enter_context(
-            closing(Engine(f"--dependency-timeout={timeout_s}", "--deployment-observation=1", *flags))
+            closing(Engine(f"--dependency-timeout={timeout_s}", "--upgrade-observation=1", *flags))
         )
         engine.module = "tests.support.servers.stepping_engine"
         (compose.install_current_plugin if is_current else compose.install_plugin)(engine)

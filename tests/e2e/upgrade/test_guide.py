@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> None:
     folder = tmp_path / "wiki"
-    waits = ("--dependency-timeout=5", "--deployment-observation=2")
+    waits = ("--dependency-timeout=5", "--upgrade-observation=2")
     with running_engine(*waits) as engine, standing_in(engine.name), running_registry(tmp_path / "hub") as registry:
         install_clients(engine)
 

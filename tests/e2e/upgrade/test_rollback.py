@@ -123,7 +123,7 @@ def test_a_rollback_needs_force_after_a_plain_compose_up(deploy: Deploy) -> None
 
 
 def test_old_secrets_are_encrypted_and_are_erased_with_their_upgrade(deploy: Deploy) -> None:
-    site = deploy({"app": service()}, "--deployments-kept=1")
+    site = deploy({"app": service()}, "--upgrades-kept=1")
     engine = site.engine
     for number in range(1, 4):
         upgrade_to(site, f"secret-number-{number}")

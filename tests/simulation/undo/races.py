@@ -271,4 +271,4 @@ def run(seed: int) -> None:
         await world.wait_until_settled()
 
     with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder:
-        play(Path(folder), story, DiskConfig(keep_free="1MB", images_unused_for="1s"), deployment_observation_s=30)
+        play(Path(folder), story, DiskConfig(keep_free="1MB", images_unused_for="1s"), upgrade_observation_s=30)

@@ -25,7 +25,7 @@ VOLUME, FOLDER = "shop_data", "/srv/shop/data"
 ORDERS, MIGRATED, DAMAGED = 100, 200, 666
 """The data before an upgrade, after a good one, and after a bad one."""
 OBSERVATION_S, TIMEOUT_S, DAY_S = 10, 30, 86_400
-WAITS = {"deployment_observation_s": OBSERVATION_S, "dependency_timeout_s": TIMEOUT_S}
+WAITS = {"upgrade_observation_s": OBSERVATION_S, "dependency_timeout_s": TIMEOUT_S}
 CRASH, JOB = Behaviour(after_s=1, code=1), Behaviour(after_s=0.5)
 
 

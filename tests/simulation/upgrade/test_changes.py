@@ -274,4 +274,4 @@ def test_an_image_that_no_rollback_needs_is_removed_unless_the_service_is_broken
         statuses = [(await shop.world.ask("GET", f"/images/{image_id}/json")).status for image_id in image_ids]
         assert (statuses[0], statuses[2:]) == (status, [200, 200])
 
-    tell(story, {}, deployments_kept=0)
+    tell(story, {}, upgrades_kept=0)

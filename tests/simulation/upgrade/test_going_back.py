@@ -243,7 +243,7 @@ def test_old_upgrades_and_replaced_data_expire_and_forget_removes_the_rest(tell:
         await shop.world.ask("DELETE", "/upgrades/shop", status=200)
         assert (await shop.history(), await shop.snapshots()) == ([], [])
 
-    tell(story, deployments_kept=0)
+    tell(story, upgrades_kept=0)
 
 
 def test_a_project_is_rolled_back_although_undo_is_turned_off(tell: Any) -> None:

@@ -191,7 +191,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
     folder.mkdir()
     # On a slow host, the engine may learn of a crash only after several calls of up to 12 seconds.
     observation_s = 30 if slow_share else 3
-    play(folder, bounded_story, deployment_observation_s=observation_s, dependency_timeout_s=4 * observation_s)
+    play(folder, bounded_story, upgrade_observation_s=observation_s, dependency_timeout_s=4 * observation_s)
     return steps[0]
 
 

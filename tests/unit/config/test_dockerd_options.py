@@ -201,3 +201,9 @@ def test_a_misspelled_rule_is_found_before_a_start(
     (file := tmp_path / "daemon.json").write_text('{"authorization-rules": [{"users": ["*"], "allow": ["a.b"]}]}')
     assert main([command, "--config-file", str(file)]) == 1
     assert "no action matches a.b" in capsys.readouterr().err
+
+
+def test_the_former_names_of_options_still_work() -> None:
+    arguments = options.parser().parse_args(["--deployment-observation=7"])
+    config = options.with_text(arguments, '{"deployments-kept": 2}')
+    assert (config.upgrade_observation_s, config.upgrades_kept) == (7, 2)

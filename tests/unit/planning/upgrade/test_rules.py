@@ -99,7 +99,7 @@ def test_a_port_that_is_only_exposed_counts_unless_the_settings_change(hash_befo
 )
 def test_the_oldest_upgrades_are_dropped_but_never_a_target(views: Views, fields: Any, dropped: list[int]) -> None:
     state = history(*map(upgrade, (1, 2, 3, 4)), **fields)
-    commands = targets.drops(state, put(views, container(labels=service("app"))), DaemonConfig(deployments_kept=1), 0)
+    commands = targets.drops(state, put(views, container(labels=service("app"))), DaemonConfig(upgrades_kept=1), 0)
     assert [command.number for command in commands if isinstance(command, DropUpgrade)] == dropped
 
 
