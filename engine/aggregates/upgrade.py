@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
-from engine.aggregates.values.upgrade import Baseline, Breakage, Member, Omission, Outcome, Sighting, Version
+from engine.aggregates.values.upgrade import Baseline, Failure, Member, Omission, Outcome, Sighting, Version
 from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.errors import Reason, Rejected
 
@@ -108,25 +108,6 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         empty. They are created when the upgrade succeeds or fails, and only if the volume or folder exists by then.
         """
         return [f"{name}@{self.snapshot_name}" for name in (*self.saved_data, *self.absent_data)]
-
-
-class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Why an upgrade has failed.
-
-    Attributes:
-        cause: A sentence without its full stop, such as "web has exited with code 1".
-        services: The services that have failed although their dependencies work, beginning with the first one.
-        container_ids: All containers that have failed, beginning with that service's, if it has one.
-        is_interruption: The upgrade was cut short by a client, the engine or the host, so the new version may be fine.
-            An abort with `docker rollback` does not count.
-        is_timeout: The first service was still starting, or unhealthy, when its time was up.
-    """
-
-    cause: str
-    services: tuple[str, ...] = ()
-    container_ids: tuple[ContainerID, ...] = ()
-    is_interruption: bool = False
-    is_timeout: bool = False
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -226,7 +207,7 @@ class ReportOutcome(UpgradeCommand, frozen=True, kw_only=True):
 
 
 class SetBreakage(UpgradeCommand, frozen=True, kw_only=True):
-    breakage: Breakage | None
+    breakage: Failure | None
 
 
 class NoteImages(UpgradeCommand, frozen=True, kw_only=True):
@@ -336,7 +317,7 @@ class BreakageChanged(Event, frozen=True, kw_only=True):
     """
 
     NAME: ClassVar[str] = "upgrade.breakage_changed"
-    breakage: Breakage | None = None
+    breakage: Failure | None = None
 
 
 class ImagesNoted(Event, frozen=True, kw_only=True):
@@ -481,7 +462,7 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     error: str = ""
     held_versions: tuple[Version, ...] = ()
     suspected_versions: tuple[Version, ...] = ()
-    breakage: Breakage | None = None
+    breakage: Failure | None = None
     outcome: Outcome = Outcome()
     dry_run_outcome: Outcome = Outcome()
     noted: ImagesNoted = ImagesNoted()

@@ -24,6 +24,7 @@ from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.values.network.egress import summary
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
+from engine.aggregates.values.upgrade import Failure
 from engine.lib.gocompat.duration import format_duration, human_duration
 from engine.lib.gocompat.units import human_size
 from engine.planning.upgrade.messages import described
@@ -305,7 +306,7 @@ def _own_sentence(event: Event) -> str:
             return "the new version is started, and the check begins"
         case upgrade.UpgradeKept():
             return "the upgrade has failed, and stays in place" if event.has_failed else "the upgrade is kept"
-        case upgrade.RollbackRequested(rollback=upgrade.Rollback(failure=upgrade.Failure(cause=cause))):
+        case upgrade.RollbackRequested(rollback=upgrade.Rollback(failure=Failure(cause=cause))):
             return f"the upgrade has failed, and is being rolled back: {cause}"
         case upgrade.RollbackRequested(rollback=rollback):
             return "asked to roll back" + (f" to before upgrade {rollback.number}" if rollback.number else "")

@@ -158,24 +158,32 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     container_id: str = ""
 
 
-class Breakage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A failure that remains after an upgrade or a rollback has ended.
+class Failure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What does not work after an upgrade or a rollback, and why.
 
-    While it lasts, the engine reports it as an error: a `Condition` of the kind `upgrade`.
+    A failure that remains when they have ended is the project's *breakage*, which the engine reports as an error: a
+    `Condition` of the kind `upgrade`. Only a breakage has `remedy`, `members` and `number`.
 
     Attributes:
-        cause: What does not work, as a sentence without its full stop.
+        cause: A sentence without its full stop, such as "web has exited with code 1".
+        services: The services that have failed although their dependencies work, beginning with the first one.
+        container_ids: All containers that have failed, beginning with that service's, if it has one. A breakage ends
+            when a client has removed or replaced them all, or if none is listed, when the project has no containers.
+        is_interruption: The upgrade was cut short by a client, the engine or the host, so the new version may be fine.
+            An abort with `docker rollback` does not count.
+        is_timeout: The first service was still starting, or unhealthy, when its time was up.
         remedy: What to do, as full sentences.
-        container_ids: The failed containers. The error ends when a client has removed or replaced them all. If none is
-            listed, it ends when the project has no containers left.
-        members: Records of the containers that the upgrade checks, as they were before the failure. The error also ends
-            when their services work again.
-        number: The number of the first upgrade that failed and was not rolled back; 0 if the error refers to no such
+        members: Records of the containers that the upgrade checks, as they were before the failure. A breakage also
+            ends when their services work again.
+        number: The number of the first upgrade that failed and was not rolled back; 0 if the breakage refers to no such
             upgrade, as when the old version has failed.
     """
 
     cause: str
-    remedy: str
-    container_ids: tuple[ContainerID, ...]
-    members: tuple[Member, ...]
+    services: tuple[str, ...] = ()
+    container_ids: tuple[ContainerID, ...] = ()
+    is_interruption: bool = False
+    is_timeout: bool = False
+    remedy: str = ""
+    members: tuple[Member, ...] = ()
     number: int = 0

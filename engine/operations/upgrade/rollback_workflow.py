@@ -33,7 +33,7 @@ from engine.aggregates.upgrade import (
     UpgradeState,
     UpgradeStatus,
 )
-from engine.aggregates.values.upgrade import Breakage, Member, Outcome
+from engine.aggregates.values.upgrade import Failure, Member, Outcome
 from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
@@ -189,7 +189,7 @@ class RollbackWorkflow:
             breakage = state.breakage if state.open else None
             await self._end(state, messages.rolled_back(state, breakage, (*errors, *notes), others), breakage)
 
-    async def _end(self, state: UpgradeState, outcome: Outcome, breakage: Breakage | None) -> None:
+    async def _end(self, state: UpgradeState, outcome: Outcome, breakage: Failure | None) -> None:
         project = state.project
         assert state.rollback is not None
         await self._store.log.execute(

@@ -18,7 +18,6 @@ from engine.aggregates.kept import DiscardKept
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.upgrade import (
     DropUpgrade,
-    Failure,
     ForgetProject,
     RequestRollback,
     Rollback,
@@ -42,8 +41,6 @@ from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.upgrade import targets
 from engine.planning.upgrade.rollback import rollback_of, were_replaced_by_others
 from engine.reactors.kept_files import wait_until_discarded
-
-_ABORTED = Failure(cause="`docker rollback` has aborted it")
 
 
 class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -192,10 +189,7 @@ class RollbackOperations:
         return result._replace(outcome=await self._outcome(name))
 
     async def _abort(self, session: Session) -> Outcome:
-        if session.verdict is not None and session.failure is None:
-            raise Rejected(Reason.CONFLICT, f"the upgrade of {session.project} has just passed its check: try again")
-        session.is_aborted = True
-        session.fail(_ABORTED)
+        session.abort()
         return await self._outcome(session.project)
 
     async def _outcome(self, project: str) -> Outcome:

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.decider import Cause
-from engine.aggregates.upgrade import BeginUpgrade, Failure, NoteImages, ReportOutcome, Upgrade, UpgradeState
+from engine.aggregates.upgrade import BeginUpgrade, NoteImages, ReportOutcome, Upgrade, UpgradeState
 from engine.aggregates.values.image.reference import parse
-from engine.aggregates.values.upgrade import ExitCode, Omission, Outcome
+from engine.aggregates.values.upgrade import ExitCode, Failure, Omission, Outcome
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
 from engine.formats.project.listing import describe
@@ -201,10 +201,10 @@ class UpgradeRuns:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
         services = sorted(run.plan.services)
         pins = {tag: image for name in services for tag, image in run.plan.images.pins(name).items()}
-        sent_steps, last_status, heartbeat_at = 0, "", 0.0
+        sent_step, last_status, heartbeat_at = None, "", 0.0
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
-            if (step := session.step) is not None and session.step_count > sent_steps:
-                sent_steps = session.step_count
+            if (step_run := session.step_run) is not None and step_run is not sent_step:
+                sent_step, step = step_run, step_run.step
                 await send(Instruction(step, session.token, services, pins if step is Step.UP else {}))
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status
@@ -269,4 +269,4 @@ class UpgradeRuns:
 def _status(state: UpgradeState, session: Session) -> str:
     if state.rollback is not None and state.rollback.failure is not None:
         return f"{state.rollback.failure.cause}. Rolling back."
-    return session.check.waiting_for if session.check else ""
+    return session.waiting_for

@@ -15,8 +15,9 @@ from typing import NamedTuple
 
 import trio
 
-from engine.aggregates.upgrade import Failure, check_unlocked
+from engine.aggregates.upgrade import check_unlocked
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.upgrade import Failure
 from engine.aggregates.values.volume.folders import Folder
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.store import StateStore
@@ -54,61 +55,139 @@ class Assignment(NamedTuple):
     timeout_ns: int
 
 
+class Phase(enum.Enum):
+    """How far an upgrade in progress has come. In STOPPING and STARTING, the client runs a command of Compose."""
+
+    SAVING = enum.auto()
+    STOPPING = enum.auto()
+    SAVED = enum.auto()
+    STARTING = enum.auto()
+    CHECKING = enum.auto()
+    PASSED = enum.auto()
+    FAILED = enum.auto()
+    ABORTED = enum.auto()
+
+
+TRANSITIONS: Mapping[Phase, Collection[Phase]] = {
+    Phase.SAVING: (Phase.STOPPING, Phase.SAVED, Phase.FAILED, Phase.ABORTED),
+    Phase.STOPPING: (Phase.SAVING, Phase.FAILED, Phase.ABORTED),
+    Phase.SAVED: (Phase.STARTING, Phase.CHECKING, Phase.FAILED, Phase.ABORTED),
+    Phase.STARTING: (Phase.SAVED, Phase.CHECKING, Phase.FAILED, Phase.ABORTED),
+    Phase.CHECKING: (Phase.PASSED, Phase.FAILED, Phase.ABORTED),
+    Phase.PASSED: (),
+    Phase.FAILED: (Phase.ABORTED,),
+    Phase.ABORTED: (),
+}
+"""The phases that can follow each one. A failed `compose up` leads back to SAVED, because it may be repeated."""
+_ABORTED = Failure(cause="`docker rollback` has aborted it")
+
+
+class StepRun:
+    """One command that the client has to run.
+
+    Attributes:
+        exit_code: Valid once `ended` is set.
+    """
+
+    def __init__(self, step: Step) -> None:
+        self.step = step
+        self.ended = trio.Event()
+        self.exit_code = 0
+
+
 class Session:
     """The in-memory state of one upgrade in progress, which the client's request and the upgrade workflow share.
 
+    Only its methods change it, along `TRANSITIONS`.
+
     Attributes:
-        step: The command that the client has to run, or None.
-        step_count: How many commands it has been given.
-        check: The check of the new version; None before `compose up`.
-        verdict: The result of `check`, or None while there is none.
-        needs_client: True until the client has reported the success of `compose up`, or that command turns out to be
-            unnecessary.
-        failure: Why the upgrade ends early, or None.
-        is_aborted: A user has asked for its rollback.
-        cancel_scope: Surrounds the workflow's work for this upgrade.
+        cancel_scope: Surrounds the workflow's work for this upgrade, and is cancelled when the upgrade fails.
     """
 
     def __init__(self, project: str, token: str, assignment: Assignment) -> None:
         self.project = project
         self.token = token
         self.assignment = assignment
-        self.step: Step | None = None
-        self.step_count = 0
-        self.check: Check | None = None
-        self.verdict: Verdict | None = None
-        self.needs_client = True
-        self.failure: Failure | None = None
-        self.is_aborted = False
         self.cancel_scope = trio.CancelScope()
+        self._phase = Phase.SAVING
+        self._step_run: StepRun | None = None
+        self._check: Check | None = None
+        self._verdict = Verdict()
         self._requests: set[trio.Event] = set()
-        self._exit_code = 0
-        self._step_ended = trio.Event()
+
+    @property
+    def phase(self) -> Phase:
+        return self._phase
+
+    @property
+    def step_run(self) -> StepRun | None:
+        """The command that the client has to run now, or None."""
+        return self._step_run if self._phase in (Phase.STOPPING, Phase.STARTING) else None
+
+    @property
+    def needs_client(self) -> bool:
+        return self._phase in (Phase.SAVING, Phase.STOPPING, Phase.SAVED, Phase.STARTING)
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """How the upgrade has ended, or None while it goes on."""
+        return self._verdict if self._phase in (Phase.PASSED, Phase.FAILED, Phase.ABORTED) else None
+
+    @property
+    def waiting_for(self) -> str:
+        """What the check of the new version waits for, as a sentence; "" before it has begun."""
+        return self._check.waiting_for if self._check else ""
+
+    def _enter(self, phase: Phase) -> None:
+        """Go to the next phase. The workflow may learn only at its next checkpoint that the upgrade has failed."""
+        if phase in TRANSITIONS[self._phase]:
+            self._phase = phase
+        else:
+            assert self.verdict is not None, f"no transition from {self._phase.name} to {phase.name}"
 
     async def run_step(self, step: Step) -> int:
         """Have the client run a command, and return its exit code."""
-        self._step_ended = trio.Event()
-        self.step = step
-        self.step_count += 1
-        await self._step_ended.wait()
-        return self._exit_code
+        self._enter(Phase.STOPPING if step is Step.STOP else Phase.STARTING)
+        step_run = self._step_run = StepRun(step)
+        await step_run.ended.wait()
+        return step_run.exit_code
 
     def end_step(self, exit_code: int) -> None:
-        if self.step is None:
+        if (step_run := self.step_run) is None:
             raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} does not wait for a command")
-        self.needs_client = self.step is not Step.UP or exit_code != 0
-        self.step = None
-        self._exit_code = exit_code
-        self._step_ended.set()
+        if step_run.step is Step.STOP:
+            self._enter(Phase.SAVING)
+        else:
+            self._enter(Phase.SAVED if exit_code else Phase.CHECKING)
+        step_run.exit_code = exit_code
+        step_run.ended.set()
+
+    def end_saving(self, check: Check) -> None:
+        """Note that the snapshot is taken, and that `check` judges the new version from now on."""
+        self._enter(Phase.SAVED)
+        self._check = check
+
+    def skip_up(self) -> None:
+        """Go on without the client, because the upgrade only removes containers."""
+        self._enter(Phase.CHECKING)
+
+    def end(self, verdict: Verdict) -> None:
+        """End the upgrade, unless it has ended. A failure cancels its work, and makes its token invalid."""
+        if self.verdict is None:
+            self._enter(Phase.PASSED if verdict.failure is None else Phase.FAILED)
+            self._verdict = verdict
+            if verdict.failure is not None:
+                self.cancel_scope.cancel()
 
     def fail(self, failure: Failure) -> None:
-        """Mark the upgrade as failed, cancel its work, and refuse further requests with its token.
+        self.end(Verdict(failure))
 
-        If this is called several times, the first failure is kept.
-        """
-        self.failure = self.failure or failure
-        self.step = None
-        self.cancel_scope.cancel()
+    def abort(self) -> None:
+        """Fail the upgrade for `docker rollback`, so that it is rolled back whatever its options say."""
+        if self._phase is Phase.PASSED:
+            raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} has just passed its check: try again")
+        self.fail(_ABORTED)
+        self._enter(Phase.ABORTED)
 
     async def drain(self) -> None:
         """Wait until the client's last requests have ended, because they may still create or start containers."""
@@ -155,7 +234,7 @@ class Sessions:
 
     def by_token(self, token: str) -> Session:
         for session in self._by_project.values():
-            if session.token == token and session.failure is None:
+            if session.token == token and session.phase not in (Phase.FAILED, Phase.ABORTED):
                 return session
         raise Rejected(Reason.CONFLICT, "the upgrade that this request belongs to has ended")
 

@@ -14,7 +14,7 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, PullDeniedError, Rejected
-from engine.planning.upgrade.tags import Answer, Problem, answer_of, sightings_after
+from engine.planning.upgrade.tags import Answer, NoDigest, answer_of, sightings_after
 from engine.planning.upgrade.wanted import UpgradeRequest
 from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.image.registry_queries import RegistryQueries
@@ -56,7 +56,7 @@ class TagChecks:
         """
         store = self._store
         references = {name: parse(name).with_default_tag() for name in names}
-        results: dict[str, str | Problem] = {}
+        results: dict[str, str | NoDigest] = {}
         errors: list[str] = []
         limiter = trio.CapacityLimiter(REQUESTS_MAX)
 
@@ -69,7 +69,7 @@ class TagChecks:
             except (DriverError, Rejected) as error:
                 is_not_found = isinstance(error, DriverError) and error.kind is ErrorKind.NOT_FOUND
                 is_missing = is_not_found and not isinstance(error, PullDeniedError)
-                results[name] = Problem.MISSING if is_missing else Problem.UNREACHABLE
+                results[name] = NoDigest.MISSING if is_missing else NoDigest.UNREACHABLE
                 errors.extend(() if is_missing else [f"{name}: {error.message}"])
 
         async with trio.open_nursery() as nursery:

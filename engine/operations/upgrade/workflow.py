@@ -20,7 +20,6 @@ from engine.aggregates.container.events import ContainerExited
 from engine.aggregates.decider import Cause
 from engine.aggregates.upgrade import (
     UPGRADE_ACTOR,
-    Failure,
     KeepUpgrade,
     ReportApplied,
     ReportOutcome,
@@ -31,6 +30,7 @@ from engine.aggregates.upgrade import (
     UpgradeState,
 )
 from engine.aggregates.values.container.compose import service_name
+from engine.aggregates.values.upgrade import Failure
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore, follow_states
@@ -40,11 +40,11 @@ from engine.lib.errors import DriverError, ErrorKind, Rejected
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.upgrade.observer import INTERVAL_S, ProjectObserver
 from engine.operations.upgrade.rollback_workflow import RollbackWorkflow
-from engine.operations.upgrade.sessions import Session, Sessions, Step
+from engine.operations.upgrade.sessions import Phase, Session, Sessions, Step
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.upgrade import messages
-from engine.planning.upgrade.check import Check, Expectation, Problem, Verdict
+from engine.planning.upgrade.check import Check, Expectation, Verdict
 from engine.planning.upgrade.members import hooks_of
 from engine.planning.upgrade.rollback import (
     after_failure,
@@ -120,14 +120,16 @@ class UpgradeWorkflow:
             await self._observer.booted.wait()
             await self._fail(project, _ENGINE_GONE, _UNATTENDED if is_unattended else _reason_to_stay(upgrade))
             return
-        if session.failure is None and session.verdict is None:
+        if session.verdict is None:
             await self._attempt(session, upgrade)
-        if session.failure is None:
-            assert session.verdict is not None
-            await self._keep(project, session.verdict.unrepaired)
+        verdict = session.verdict
+        assert verdict is not None
+        if verdict.failure is None:
+            await self._keep(project, verdict.unrepaired)
         else:
             await session.drain()
-            await self._fail(project, session.failure, "" if session.is_aborted else _reason_to_stay(upgrade))
+            is_aborted = session.phase is Phase.ABORTED
+            await self._fail(project, verdict.failure, "" if is_aborted else _reason_to_stay(upgrade))
         self._sessions.close(session)
 
     # -- the upgrade ---------------------------------------------------------------------------------------------------
@@ -139,7 +141,7 @@ class UpgradeWorkflow:
                 await self._save(session, upgrade)
                 await self._apply(session, upgrade)
         except (Rejected, DriverError) as error:
-            what = "The snapshot cannot be taken" if session.check is None else "The engine has failed"
+            what = "The snapshot cannot be taken" if session.phase is Phase.SAVING else "The engine has failed"
             session.fail(Failure(cause=f"{what}: {error.message}", is_interruption=True))
         except Exception:
             session.fail(Failure(cause="The engine has failed. Its log says why", is_interruption=True))
@@ -181,20 +183,20 @@ class UpgradeWorkflow:
         project = session.project
         cause = _cause(upgrade)
         expected = Expectation(upgrade.members, upgrade.replicas, upgrade.services, upgrade.changes)
-        check = session.check = self._observer.new_check(expected, session.assignment.timeout_ns)
+        check = self._observer.new_check(expected, session.assignment.timeout_ns)
+        session.end_saving(check)
         for state in filter(None, map(store.views.containers.get, session.assignment.orphan_ids)):
             await self._containers.remove(state, cause, force=True, volumes=False, requester=upgrade.by)
         if upgrade.services:
             await until_first(
                 *(partial(task, session, check) for task in (self._run_up, self._watch_up, self._watch_hooks))
             )
-        session.needs_client = False
+        else:
+            session.skip_up()
         await trio.lowlevel.checkpoint()
         await store.log.execute(ReportApplied(project=project), cause=cause)
         await self._start_others(upgrade, upgrade.services)
-        session.verdict = await self._observer.verdict(project, check)
-        if session.verdict.failure is not None:
-            session.fail(session.verdict.failure)
+        session.end(await self._observer.verdict(project, check))
 
     async def _run_up(self, session: Session, check: Check) -> None:
         while code := await session.run_step(Step.UP):
@@ -238,7 +240,7 @@ class UpgradeWorkflow:
 
     # -- its end -------------------------------------------------------------------------------------------------------
 
-    async def _keep(self, project: str, unrepaired: Sequence[Problem]) -> None:
+    async def _keep(self, project: str, unrepaired: Sequence[Failure]) -> None:
         state = self._state(project)
         upgrade = state.open
         assert upgrade is not None
@@ -249,15 +251,14 @@ class UpgradeWorkflow:
         if breakage is not None:
             broken_ids = {
                 *breakage.container_ids,
-                *(problem.state.container_id for problem in unrepaired if problem.state),
+                *(container_id for failure in unrepaired for container_id in failure.container_ids),
             }
             left = tuple(sorted(broken_ids.intersection(container_ids)))
             breakage = replace(breakage, container_ids=left) if left else None
         new = (container for container in containers if container.container_id not in upgrade.container_ids)
-        crashed = {service_name(container.config.labels) for container in new if container.restart_count} - {
-            p.service for p in unrepaired
-        }
-        outcome = messages.kept(project, upgrade, crashed, [problem.text for problem in unrepaired], breakage)
+        crashed = {service_name(container.config.labels) for container in new if container.restart_count}
+        crashed.difference_update(*(failure.services for failure in unrepaired))
+        outcome = messages.kept(project, upgrade, crashed, [failure.cause for failure in unrepaired], breakage)
         await self._store.log.execute(
             KeepUpgrade(project=project, container_ids=container_ids),
             SetBreakage(project=project, breakage=breakage),

@@ -13,12 +13,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.upgrade import Failure
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, depends_on, is_hook, service_name
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.upgrade import Baseline, Member
+from engine.aggregates.values.upgrade import Baseline, Failure, Member
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.duration import human_duration
 from engine.planning.container.status import has_completed, is_stopped
@@ -66,8 +65,8 @@ class Limits(NamedTuple):
     is_fixed: bool = False
 
 
-class Kind(enum.IntEnum):
-    """The kind of a problem. An earlier kind is more likely to be the cause of the others."""
+class _Activity(enum.IntEnum):
+    """What a container does that is not known to work. An earlier one is more likely to be the cause of the others."""
 
     DOWN = enum.auto()
     """It has failed, and nothing starts it again."""
@@ -78,24 +77,36 @@ class Kind(enum.IntEnum):
     """It was stopped or not started, or does not exist."""
 
 
-class Problem(NamedTuple):
-    """Why a service is not known to work.
+class _Status(NamedTuple):
+    """The status of a service's container that the check waits for.
 
     Attributes:
         text: A sentence without its full stop, such as "web has exited with code 1".
-        state: Its container; None if that is missing.
-        is_old: The service had this problem before the upgrade too.
+        state: The container; None if it is missing.
+        is_old: The service had this status before the upgrade too.
     """
 
     service: str
-    kind: Kind
+    activity: _Activity
     text: str
     state: ContainerState | None = None
     is_old: bool = False
 
     @property
     def is_final(self) -> bool:
-        return self.kind in (Kind.DOWN, Kind.STOPPED)
+        return self.activity in (_Activity.DOWN, _Activity.STOPPED)
+
+    @property
+    def is_busy(self) -> bool:
+        return self.activity in (_Activity.JOB, _Activity.STARTING)
+
+    @property
+    def is_unhealthy(self) -> bool:
+        return self.state is not None and self.state.alive and self.state.health.status is HealthStatus.UNHEALTHY
+
+    def as_failure(self) -> Failure:
+        container_ids = (self.state.container_id,) if self.state else ()
+        return Failure(cause=self.text, services=(self.service,), container_ids=container_ids)
 
 
 class Verdict(NamedTuple):
@@ -103,15 +114,94 @@ class Verdict(NamedTuple):
 
     Attributes:
         failure: What is worse than before; None if nothing is.
-        unrepaired: The problems of the changed services that were broken before, and still are.
+        unrepaired: One for each container of a changed service that was broken before, and still is.
     """
 
     failure: Failure | None = None
-    unrepaired: Sequence[Problem] = ()
+    unrepaired: Sequence[Failure] = ()
+
+
+class _Deadline:
+    """The time of a check, which running jobs and slow health checks extend.
+
+    Attributes:
+        now_s: The time of the last observation.
+    """
+
+    def __init__(self, limits: Limits, now_s: float) -> None:
+        self._limits = limits
+        self._began_s = self.now_s = now_s
+        self._job_s = self._health_s = 0.0
+
+    def advance(self, now_s: float, *, has_job: bool, health_s: float) -> None:
+        self._job_s += now_s - self.now_s if has_job else 0
+        self._health_s = max(self._health_s, health_s)
+        self.now_s = now_s
+
+    @property
+    def elapsed_s(self) -> float:
+        return self.now_s - self._began_s
+
+    @property
+    def has_passed(self) -> bool:
+        extensions = () if self._limits.is_fixed else (self._job_s, self._health_s)
+        return self.elapsed_s >= self._limits.timeout_s + sum(min(s, EXTENSION_S_MAX) for s in extensions)
+
+
+class _History:
+    """What a check remembers of its observations.
+
+    Attributes:
+        recent: The last status of each service, and when it was seen.
+    """
+
+    def __init__(self) -> None:
+        self._exits: dict[ContainerID, int] = {}
+        self._needs: dict[str, Collection[str]] = {}
+        self.recent: dict[str, tuple[_Status, float]] = {}
+
+    def add(self, observations: Sequence[Observation], statuses: Sequence[_Status], now_s: float) -> None:
+        self.recent |= {status.service: (status, now_s) for status in reversed(statuses)}
+        for state in (observation.state for observation in observations):
+            service = service_name(state.config.labels)
+            self._exits[state.container_id] = state.exits
+            self._needs[service] = {*self._needs.get(service, ()), *depends_on(state.config.labels)}
+
+    def has_exited_since(self, state: ContainerState) -> bool:
+        """Return whether a container has exited since the last observation."""
+        return state.exits > self._exits.get(state.container_id, state.exits)
+
+    def dependents_of(self, service: str) -> set[str]:
+        return with_dependents([service], self._needs) - {service}
+
+
+class _Starting(NamedTuple):
+    """The first phase of a check: `compose up` is running, or may be repeated.
+
+    Attributes:
+        has_seen_unhealthy_dependency: The present command may have given up for that reason.
+    """
+
+    has_seen_unhealthy_dependency: bool = False
+    failed_hooks: tuple[_Status, ...] = ()
+
+
+class _Watching(NamedTuple):
+    """The second phase of a check: all containers were started.
+
+    Attributes:
+        worse_s: When something was last worse than before.
+        unrepaired_s: When a changed service was last as broken as before.
+    """
+
+    worse_s: float
+    unrepaired_s: float
 
 
 class Check:
     """Judges a project from a series of observations. Times are readings of a monotonic clock, in seconds.
+
+    The first call of `judge` ends the phase `_Starting`, to which the other methods belong.
 
     Attributes:
         waiting_for: What the check waits for at the moment, as a sentence.
@@ -120,26 +210,24 @@ class Check:
     def __init__(self, expected: Expectation, limits: Limits, now_s: float) -> None:
         self._expected = expected
         self._limits = limits
-        self._members = {member.role: member for member in expected.members}
-        self._began_s = self._observed_s = now_s
-        self._job_s = self._health_s = 0.0
-        self._exits: dict[ContainerID, int] = {}
-        self._needs: dict[str, Collection[str]] = {}
-        self._recent: dict[str, tuple[Problem, float]] = {}
-        """The last problem of each service, and when it was seen."""
-        self._failed_hooks: list[Problem] = []
-        self._has_seen_unhealthy_dependency = False
-        self._worse_s: float | None = None
-        self._unrepaired_s: float | None = None
-        """When something was last worse than before, and when a changed service last had an old problem."""
+        self._deadline = _Deadline(limits, now_s)
+        self._history = _History()
+        self._phase: _Starting | _Watching = _Starting()
         self.waiting_for = ""
+
+    @property
+    def _starting(self) -> _Starting:
+        assert isinstance(self._phase, _Starting), "`compose up` has ended"
+        return self._phase
 
     def while_starting(self, observations: Sequence[Observation], now_s: float) -> Failure | None:
         """Observe the project while `compose up` is still running. Return a failure once the timeout has passed."""
-        problems = [problem for problem in self._observe(observations, now_s) if problem.kind is not Kind.STOPPED]
-        slow = (problem for problem in problems if problem.kind is Kind.JOB or _is_unhealthy(problem))
-        self.waiting_for = next((f"Waiting: {problem.text}." for problem in slow if not problem.is_old), "")
-        return self.failure_of_up("has not ended in time") if self._is_late(now_s) else None
+        statuses = self._observe(observations, now_s)
+        if self._has_unhealthy_dependency(observations, statuses):
+            self._phase = self._starting._replace(has_seen_unhealthy_dependency=True)
+        slow = (status for status in statuses if status.activity is _Activity.JOB or status.is_unhealthy)
+        self.waiting_for = next((f"Waiting: {status.text}." for status in slow if not status.is_old), "")
+        return self.failure_of_up("has not ended in time") if self._deadline.has_passed else None
 
     def may_repeat_up(self, observations: Sequence[Observation], now_s: float) -> bool | None:
         """Decide after a failed `compose up` whether to run it again. Return None if it is too early to tell.
@@ -147,21 +235,22 @@ class Check:
         Compose gives up on a dependency as soon as that is unhealthy, which a database may be while it migrates its
         data. The command is repeated when no such service is unhealthy any more, unless another has failed for good.
         """
-        problems = [problem for problem in self._observe(observations, now_s) if not problem.is_old]
-        if self._failed_hooks or any(problem.kind is Kind.DOWN for problem in problems):
+        phase = self._starting
+        statuses = [status for status in self._observe(observations, now_s) if not status.is_old]
+        if phase.failed_hooks or any(status.activity is _Activity.DOWN for status in statuses):
             return False
-        if self._has_unhealthy_dependency(observations, problems):
-            return None
-        may_repeat, self._has_seen_unhealthy_dependency = self._has_seen_unhealthy_dependency, False
-        return may_repeat
+        is_unhealthy = self._has_unhealthy_dependency(observations, statuses)
+        self._phase = phase._replace(has_seen_unhealthy_dependency=is_unhealthy)
+        return None if is_unhealthy else phase.has_seen_unhealthy_dependency
 
-    def _has_unhealthy_dependency(self, observations: Sequence[Observation], problems: Sequence[Problem]) -> bool:
+    def _has_unhealthy_dependency(self, observations: Sequence[Observation], statuses: Sequence[_Status]) -> bool:
         awaited = _awaited(observations, Need.HEALTHY).intersection(self._expected.started)
-        return any(problem.service in awaited and _is_unhealthy(problem) and not problem.is_old for problem in problems)
+        return any(status.service in awaited and status.is_unhealthy and not status.is_old for status in statuses)
 
     def note_failed_hook(self, service: str, exit_code: int) -> None:
         """Remember the failure of a hook, whose container Compose removes before an observation could see it."""
-        self._failed_hooks.append(Problem(service, Kind.DOWN, f"a hook of {service} has exited with code {exit_code}"))
+        hook = _Status(service, _Activity.DOWN, f"a hook of {service} has exited with code {exit_code}")
+        self._phase = self._starting._replace(failed_hooks=(*self._starting.failed_hooks, hook))
 
     def failure_of_up(self, how: str) -> Failure:
         """Describe why `docker compose up` has failed.
@@ -169,101 +258,92 @@ class Check:
         If a hook or a service had a problem, that is given as the cause. Otherwise the cause is "`docker compose up`"
         followed by `how`.
         """
-        troubles = (problem for problem in self._recent_problems() if problem.kind is not Kind.STOPPED)
-        if problems := [*self._failed_hooks, *troubles]:
-            return self._failure(problems)
+        troubles = (status for status in self._possible_causes() if status.activity is not _Activity.STOPPED)
+        if statuses := [*self._starting.failed_hooks, *troubles]:
+            return self._failure(statuses)
         return Failure(cause=f"`docker compose up` {how}")
 
     def judge(self, observations: Sequence[Observation], now_s: float) -> Verdict | None:
         """Look at the project after all its containers were started. Return None if it is too early to tell."""
-        if self._worse_s is None or self._unrepaired_s is None:
-            self._worse_s = self._unrepaired_s = now_s
-            self._recent.clear()
-        problems = self._observe(observations, now_s)
-        worse = [problem for problem in problems if not problem.is_old]
-        unrepaired = [problem for problem in problems if problem.is_old and problem.service in self._expected.changed]
-        self._worse_s = now_s if worse else self._worse_s
-        self._unrepaired_s = now_s if unrepaired else self._unrepaired_s
-        is_late = self._is_late(now_s)
+        if isinstance(self._phase, _Starting):
+            self._phase = _Watching(now_s, now_s)
+            self._history.recent.clear()
+        statuses = self._observe(observations, now_s)
+        worse = [status for status in statuses if not status.is_old]
+        unrepaired = [status for status in statuses if status.is_old and status.service in self._expected.changed]
+        phase = self._phase = _Watching(
+            now_s if worse else self._phase.worse_s, now_s if unrepaired else self._phase.unrepaired_s
+        )
+        is_late = self._deadline.has_passed
         observation_s = self._limits.observation_s
         if waiting := (*worse, *unrepaired):
             self.waiting_for = f"Waiting: {waiting[0].text}."
         else:
             self.waiting_for = f"Watching the services for {_duration(observation_s)}."
         if worse:
-            if is_late or any(problem.is_final for problem in worse):
-                return Verdict(self._failure([problem for problem in self._recent_problems() if not problem.is_old]))
+            if is_late or any(status.is_final for status in worse):
+                return Verdict(self._failure([status for status in self._possible_causes() if not status.is_old]))
             return None
-        if now_s - self._worse_s < observation_s:
+        if now_s - phase.worse_s < observation_s:
             return None
         if unrepaired:
-            return Verdict(None, unrepaired) if is_late or all(problem.is_final for problem in unrepaired) else None
-        return Verdict() if now_s - self._unrepaired_s >= observation_s else None
+            is_decided = is_late or all(status.is_final for status in unrepaired)
+            return Verdict(None, [status.as_failure() for status in unrepaired]) if is_decided else None
+        return Verdict() if now_s - phase.unrepaired_s >= observation_s else None
 
-    def _is_late(self, now_s: float) -> bool:
-        extensions = () if self._limits.is_fixed else (self._job_s, self._health_s)
-        return now_s - self._began_s >= self._limits.timeout_s + sum(min(s, EXTENSION_S_MAX) for s in extensions)
+    def _observe(self, observations: Sequence[Observation], now_s: float) -> list[_Status]:
+        statuses = sorted(self._statuses(observations), key=lambda status: status.activity)
+        configs = (observation.state.config for observation in observations)
+        probes = (config.healthcheck for config in configs if service_name(config.labels) in self._expected.replicas)
+        health_ns = max((probe.start_period + probe.interval for probe in probes if probe is not None), default=0)
+        has_job = any(status.activity is _Activity.JOB for status in statuses)
+        self._deadline.advance(now_s, has_job=has_job, health_s=health_ns / SECOND_NS)
+        self._history.add(observations, statuses, now_s)
+        return statuses
 
-    def _observe(self, observations: Sequence[Observation], now_s: float) -> list[Problem]:
-        problems = sorted(self._problems(observations), key=lambda problem: problem.kind)
-        if any(problem.kind is Kind.JOB for problem in problems):
-            self._job_s += now_s - self._observed_s
-        self._observed_s = now_s
-        self._has_seen_unhealthy_dependency |= self._has_unhealthy_dependency(observations, problems)
-        self._recent |= {problem.service: (problem, now_s) for problem in reversed(problems)}
-        for state in (observation.state for observation in observations):
-            service = service_name(state.config.labels)
-            self._exits[state.container_id] = state.exits
-            self._needs[service] = {*self._needs.get(service, ()), *depends_on(state.config.labels)}
-            if service in self._expected.replicas and (probe := state.config.healthcheck) is not None:
-                self._health_s = max(self._health_s, (probe.start_period + probe.interval) / SECOND_NS)
-        return problems
-
-    def _recent_problems(self) -> list[Problem]:
-        """Return the problems that can be the cause of a failure now.
+    def _possible_causes(self) -> list[_Status]:
+        """Return the statuses that can be the cause of a failure now.
 
         These include recent troubles, because a container that keeps crashing may run at the moment. They include a
         service that is still starting only if its time is up.
         """
-        is_late = self._is_late(self._observed_s)
+        deadline = self._deadline
         return [
-            problem
-            for problem, seen_s in self._recent.values()
-            if self._observed_s - seen_s <= (self._limits.observation_s if problem.kind is Kind.TROUBLE else 0)
-            and (is_late or problem.kind not in (Kind.JOB, Kind.STARTING))
+            status
+            for status, seen_s in self._history.recent.values()
+            if deadline.now_s - seen_s <= (self._limits.observation_s if status.activity is _Activity.TROUBLE else 0)
+            and (deadline.has_passed or not status.is_busy)
         ]
 
-    def _failure(self, problems: Sequence[Problem]) -> Failure:
+    def _failure(self, statuses: Sequence[_Status]) -> Failure:
         """Blame the services whose dependencies work, and put first the one that has failed first."""
         affected = {
             dependent
-            for problem in problems
-            for dependent in with_dependents([problem.service], self._needs) - {problem.service}
-            if problem.kind is not Kind.STOPPED or _is_stopped_by_client(problem)
+            for status in statuses
+            for dependent in self._history.dependents_of(status.service)
+            if status.activity is not _Activity.STOPPED or _is_stopped_by_client(status)
         }
 
-        def rank(problem: Problem) -> tuple[bool, bool, float, Kind]:
-            failing_since = problem.state.track_record.failing_since if problem.state else 0
-            return problem.service in affected, problem.is_old, failing_since or math.inf, problem.kind
+        def rank(status: _Status) -> tuple[bool, bool, float, _Activity]:
+            failing_since = status.state.track_record.failing_since if status.state else 0
+            return status.service in affected, status.is_old, failing_since or math.inf, status.activity
 
-        ranked = sorted(problems, key=rank)
+        ranked = sorted(statuses, key=rank)
         first = ranked[0]
-        is_timeout = first.kind in (Kind.JOB, Kind.STARTING) or (
-            _is_unhealthy(first) and self._is_late(self._observed_s)
-        )
-        waited = f" after {_duration(self._observed_s - self._began_s)}" if is_timeout else ""
+        is_timeout = first.is_busy or (first.is_unhealthy and self._deadline.has_passed)
+        waited = f" after {_duration(self._deadline.elapsed_s)}" if is_timeout else ""
         return Failure(
             cause=first.text + waited,
-            services=tuple(
-                problem.service for problem in ranked if problem is first or problem.service not in affected
-            ),
-            container_ids=tuple(problem.state.container_id for problem in ranked if problem.state),
+            services=tuple(status.service for status in ranked if status is first or status.service not in affected),
+            container_ids=tuple(status.state.container_id for status in ranked if status.state),
             is_interruption=_is_stopped_by_client(first),
             is_timeout=is_timeout,
         )
 
-    def _problems(self, observations: Sequence[Observation]) -> Iterator[Problem]:
+    def _statuses(self, observations: Sequence[Observation]) -> Iterator[_Status]:
+        """Yield the status of each container that is not known to work."""
         expected = self._expected
+        members = {member.role: member for member in expected.members}
         awaited = _awaited(observations, Need.COMPLETED)
         present: Counter[str] = Counter()
         for observation in observations:
@@ -271,47 +351,49 @@ class Check:
             service = service_name(state.config.labels)
             if is_hook(state.config.labels):
                 if state.alive:
-                    yield Problem(service, Kind.JOB, f"a hook of {service} is still running", state)
+                    yield _Status(service, _Activity.JOB, f"a hook of {service} is still running", state)
                 continue
             present[service] += 1
-            member = self._members.get(state.roles[0])
+            member = members.get(state.roles[0])
             baseline = member.baseline if member else None
             if service not in expected.replicas or (baseline is Baseline.STOPPED and service not in expected.started):
                 continue
             is_job = service in awaited or baseline is Baseline.SUCCEEDED
-            if found := self._problem_of(observation, member, is_job=is_job):
-                kind, text = found
+            if found := self._activity_of(observation, member, is_job=is_job):
+                activity, text = found
                 was_unwell = baseline is Baseline.UNHEALTHY and text in (ailment_of(state), _NOT_HEALTHY)
-                is_old = was_unwell or (baseline in (Baseline.CRASHING, Baseline.FAILED) and kind is not Kind.JOB)
-                yield Problem(service, kind, f"{service} {text}", state, is_old)
+                was_failing = baseline in (Baseline.CRASHING, Baseline.FAILED) and activity is not _Activity.JOB
+                yield _Status(service, activity, f"{service} {text}", state, was_unwell or was_failing)
         for service, count in expected.replicas.items():
             if present[service] < count:
-                yield Problem(service, Kind.STOPPED, f"{service} has {present[service]} of its {count} containers")
+                yield _Status(service, _Activity.STOPPED, f"{service} has {present[service]} of its {count} containers")
 
-    def _problem_of(self, observation: Observation, member: Member | None, *, is_job: bool) -> tuple[Kind, str] | None:
+    def _activity_of(
+        self, observation: Observation, member: Member | None, *, is_job: bool
+    ) -> tuple[_Activity, str] | None:
         state = observation.state
         is_endless = state.host.restart_policy.name in _ENDLESS_POLICIES
         if has_completed(state):
             has_ports = bool(_ports_that_count(observation, member))
-            return (Kind.DOWN, "has exited with code 0") if is_endless or has_ports else None
+            return (_Activity.DOWN, "has exited with code 0") if is_endless or has_ports else None
         if is_stopped(state):
             if state.run and (state.failed_run == state.run or not state.manually_stopped):
-                return Kind.DOWN, _last_trouble(state)
-            return Kind.STOPPED, "was stopped" if state.run else "was not started"
+                return _Activity.DOWN, _last_trouble(state)
+            return _Activity.STOPPED, "was stopped" if state.run else "was not started"
         if state.starting and not state.by_policy:
-            return Kind.STARTING, "is being started"
-        if not state.alive or state.exits > self._exits.get(state.container_id, state.exits):
-            return Kind.TROUBLE, _last_trouble(state)
+            return _Activity.STARTING, "is being started"
+        if not state.alive or self._history.has_exited_since(state):
+            return _Activity.TROUBLE, _last_trouble(state)
         if is_job and not is_endless:
-            return Kind.JOB, "is still running"
+            return _Activity.JOB, "is still running"
         silence = _silence_of(observation, member)
         if silence and member and member.baseline is Baseline.UNHEALTHY:  # Its health says nothing new.
-            return Kind.STARTING, silence
+            return _Activity.STARTING, silence
         if ailment := ailment_of(state):
-            return Kind.TROUBLE, ailment
+            return _Activity.TROUBLE, ailment
         if state.health.status is HealthStatus.STARTING:
-            return Kind.STARTING, _NOT_HEALTHY
-        return (Kind.STARTING, silence) if silence else None
+            return _Activity.STARTING, _NOT_HEALTHY
+        return (_Activity.STARTING, silence) if silence else None
 
 
 _NOT_HEALTHY = "runs, but is not healthy"
@@ -321,11 +403,6 @@ def _awaited(observations: Sequence[Observation], need: Need) -> set[str]:
     """Return the services on which another one depends with this condition."""
     conditions = (pair for observed in observations for pair in depends_on(observed.state.config.labels).items())
     return {service for service, condition in conditions if condition is need}
-
-
-def _is_unhealthy(problem: Problem) -> bool:
-    state = problem.state
-    return state is not None and state.alive and state.health.status is HealthStatus.UNHEALTHY
 
 
 def _ports_that_count(observation: Observation, member: Member | None) -> frozenset[int]:
@@ -351,8 +428,8 @@ def _last_trouble(state: ContainerState) -> str:
     return record.trouble if record.failing_since else f"has exited with code {state.exit_code}"
 
 
-def _is_stopped_by_client(problem: Problem) -> bool:
-    return problem.kind is Kind.STOPPED and problem.state is not None and problem.state.manually_stopped
+def _is_stopped_by_client(status: _Status) -> bool:
+    return status.activity is _Activity.STOPPED and status.state is not None and status.state.manually_stopped
 
 
 def _duration(seconds: float) -> str:

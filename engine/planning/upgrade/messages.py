@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from engine.aggregates.upgrade import Failure, Upgrade, UpgradeState
-from engine.aggregates.values.upgrade import Breakage, ExitCode, Member, Omission, Outcome
+from engine.aggregates.upgrade import Upgrade, UpgradeState
+from engine.aggregates.values.upgrade import ExitCode, Failure, Member, Omission, Outcome
 from engine.lib.clock import SECOND_NS
 from engine.lib.printable import abridged, printable
 
@@ -72,7 +72,7 @@ def dry_run(
 
 
 def kept(
-    project: str, upgrade: Upgrade, crashed: Collection[str], unrepaired: Sequence[str], breakage: Breakage | None
+    project: str, upgrade: Upgrade, crashed: Collection[str], unrepaired: Sequence[str], breakage: Failure | None
 ) -> Outcome:
     """Return the report for an upgrade that has passed its check, so that the new version stays.
 
@@ -94,14 +94,14 @@ def kept(
     return _outcome(project, facts, [], (*reasons, *_about_kills(upgrade), *upgrade.omissions), breakage)
 
 
-def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, earlier: Breakage | None) -> Breakage:
+def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, earlier: Failure | None) -> Failure:
     """Return the error for a failed upgrade that was not rolled back.
 
     `reason` is inserted into the message after "was not rolled back". For example, "because of `--no-rollback`" gives
     "The upgrade of shop has failed, and was not rolled back because of `--no-rollback`."
     """
     with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at else ""
-    return Breakage(
+    return Failure(
         cause=f"The upgrade of {project} has failed, and was not rolled back {reason}. {failure.cause}",
         remedy=f"Repair it, or go back with `docker rollback{with_data} {project}`.",
         container_ids=failure.container_ids,
@@ -110,7 +110,7 @@ def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, e
     )
 
 
-def broken(project: str, breakage: Breakage, facts: Sequence[str] = (), omissions: Sequence[Omission] = ()) -> Outcome:
+def broken(project: str, breakage: Failure, facts: Sequence[str] = (), omissions: Sequence[Omission] = ()) -> Outcome:
     """Return the outcome of an upgrade or a rollback that leaves the project broken."""
     result, _, cause = breakage.cause.partition(". ")
     outcome = _outcome(project, [f"{result}.", f"{cause}.", *facts], [breakage.remedy], omissions, None)
@@ -120,7 +120,7 @@ def broken(project: str, breakage: Breakage, facts: Sequence[str] = (), omission
 
 def old_version_broken(
     state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str], other_writers: Sequence[str]
-) -> tuple[Outcome, Breakage]:
+) -> tuple[Outcome, Failure]:
     """Return the report for a rollback after which the old version does not work either.
 
     The second result is the error that the engine goes on showing for the project.
@@ -130,7 +130,7 @@ def old_version_broken(
     remedy = "Repair it."
     if upgrade and upgrade.saved_data and not state.data_restored_at and not state.open:
         remedy = f"If it needs its old data, run `docker rollback --with-data {state.project}`."
-    breakage = Breakage(
+    breakage = Failure(
         cause=f"{state.project} was rolled back, but the old version does not work. {failure.cause}",
         remedy=remedy,
         container_ids=failure.container_ids,
@@ -141,7 +141,7 @@ def old_version_broken(
     return replace(outcome, details=tuple(map(_line, notes)), reasons=(HELD,)), breakage
 
 
-def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome, Breakage | None]:
+def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome, Failure | None]:
     """Return the report for a rollback that has failed, and the project's unresolved error if there is one.
 
     After such a failure, the engine tries to put the newer version back. `errors` has what went wrong in that attempt.
@@ -158,7 +158,7 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
         breakage = replace(breakage, remedy=f"First remove what has made the rollback fail. {breakage.remedy}")
     elif errors:
         cause = f"The rollback of {project} has failed, and could not be undone. {errors[0]}"
-        breakage = Breakage(cause=cause, remedy="Repair it.", container_ids=(), members=rollback.former)
+        breakage = Failure(cause=cause, remedy="Repair it.", container_ids=(), members=rollback.former)
     else:
         outcome = _outcome(project, [f"{project} was not rolled back.", *facts], ["Try again."], (), state.breakage)
         return replace(outcome, exit_code=max(outcome.exit_code, ExitCode.INCOMPLETE)), state.breakage
@@ -166,7 +166,7 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
 
 
 def rolled_back(
-    state: UpgradeState, breakage: Breakage | None, notes: Sequence[str], other_writers: Sequence[str]
+    state: UpgradeState, breakage: Failure | None, notes: Sequence[str], other_writers: Sequence[str]
 ) -> Outcome:
     """Return the report for a rollback that is about to finish successfully."""
     project = state.project
@@ -249,7 +249,7 @@ def _about_kills(upgrade: Upgrade) -> Iterator[Omission]:
 
 
 def _outcome(
-    project: str, facts: Sequence[str], advice: Sequence[str], omissions: Sequence[Omission], breakage: Breakage | None
+    project: str, facts: Sequence[str], advice: Sequence[str], omissions: Sequence[Omission], breakage: Failure | None
 ) -> Outcome:
     """Return an outcome that is news, with the exit code and the warning of its omissions and of a lasting failure."""
     omissions = sorted(omissions, key=lambda omission: (-omission.exit_code, not omission.is_warning))

@@ -39,7 +39,7 @@ from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
 from engine.planning.upgrade.messages import HELD, listed, utc_minute
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
-from engine.planning.upgrade.tags import Problem, digests_of
+from engine.planning.upgrade.tags import NoDigest, digests_of
 from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
 from engine.projections.views import Views
 
@@ -281,7 +281,7 @@ class UpgradePlan:
         """Return why a service's images cannot be had from their registries; "" if they can."""
         for image, answer in self.images.answers(name):
             if answer.problem:
-                problem = "is not in its registry" if answer.problem is Problem.MISSING else "cannot be looked up"
+                problem = "is not in its registry" if answer.problem is NoDigest.MISSING else "cannot be looked up"
                 return f"the image {image} {problem}"
         return self._request.failed_pulls.get(name, "")
 

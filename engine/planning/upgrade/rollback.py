@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import volume_of
-from engine.aggregates.upgrade import Failure, Rollback, Upgrade, UpgradeState
+from engine.aggregates.upgrade import Rollback, Upgrade, UpgradeState
 from engine.aggregates.values.container.compose import owning_project, service_name
 from engine.aggregates.values.container.signals import SIGKILL, parse_signal
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.upgrade import Baseline, Member
+from engine.aggregates.values.upgrade import Baseline, Failure, Member
 from engine.aggregates.values.volume.folders import Volume, parse_data
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.status import is_stopped

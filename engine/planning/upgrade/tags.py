@@ -21,7 +21,7 @@ TIME_NS_MAX = 1 << 62
 """Bounds what a client sends, so that the sum of two such values is still a date."""
 
 
-class Problem(enum.Enum):
+class NoDigest(enum.Enum):
     """Why a registry has given no digest."""
 
     MISSING = "missing"
@@ -38,20 +38,20 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """
 
     digest: str = ""
-    problem: Problem | None = None
+    problem: NoDigest | None = None
     since: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
     at: int = 0
 
 
-def answer_of(result: str | Problem, last: Sighting | None, now_ns: int) -> Answer:
+def answer_of(result: str | NoDigest, last: Sighting | None, now_ns: int) -> Answer:
     """Return a tag's digest and since when it has had it, from a registry's reply (`result`).
 
     `last` is what the previous check recorded for the tag. If the registry is unreachable, the digest in `last` is
     used.
     """
-    if not isinstance(result, Problem):
+    if not isinstance(result, NoDigest):
         return Answer(digest=result, since=last.since if last and last.digest == result else now_ns, at=now_ns)
-    if last and result is Problem.UNREACHABLE:
+    if last and result is NoDigest.UNREACHABLE:
         return Answer(digest=last.digest, problem=result, since=last.since, at=now_ns)
     return Answer(problem=result, at=now_ns)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.upgrade import DropUpgrade
-from engine.aggregates.values.upgrade import Baseline, Breakage, Sighting
+from engine.aggregates.values.upgrade import Baseline, Failure, Sighting
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.config.daemon import DaemonConfig
 from engine.formats.project.inventory import Inventory, Purpose
@@ -94,7 +94,7 @@ def test_a_port_that_is_only_exposed_counts_unless_the_settings_change(hash_befo
     [
         ({}, [1, 2]),
         ({"unrestored": 1}, [2]),
-        ({"breakage": Breakage(cause="", remedy="", container_ids=(), members=(), number=1)}, [2, 3]),
+        ({"breakage": Failure(cause="", remedy="", container_ids=(), members=(), number=1)}, [2, 3]),
     ],
 )
 def test_the_oldest_upgrades_are_dropped_but_never_a_target(views: Views, fields: Any, dropped: list[int]) -> None:

@@ -9,7 +9,7 @@ import pytest
 from engine.aggregates.values.upgrade import Sighting
 from engine.cli.plugins import compose_model
 from engine.planning.project.services import WantedService
-from engine.planning.upgrade.tags import Problem, answer_of, sightings_after
+from engine.planning.upgrade.tags import NoDigest, answer_of, sightings_after
 from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import container, history, image, put, service
@@ -22,7 +22,7 @@ from tests.unit.planning.data.objects import container, history, image, put, ser
 def test_a_tag_is_as_old_as_the_first_of_the_checks_that_have_all_seen_its_digest(checks: str, since: int) -> None:
     record = {"gone": Sighting(digest="a", since=0, waiting_since=0)}
     for now_ns, word in enumerate(checks.split()):
-        answer = answer_of(word if len(word) == 1 else Problem(word), record.get("app"), now_ns)
+        answer = answer_of(word if len(word) == 1 else NoDigest(word), record.get("app"), now_ns)
         record = sightings_after({"app": answer}, record, {"app"}, ())
     assert [(name, seen.digest, seen.since) for name, seen in record.items()] == [("app", "a", since)]
 
