@@ -22,8 +22,8 @@ OUTAGE_S_MAX = 90.0
 WAIT_S_MAX = 300.0
 """A server that asks for longer pauses than this in all, as for a daily quota, has refused the request."""
 
-RetryListener = Callable[[str, float], Awaitable[None]]
-"""Gets the reason of a failure, and the seconds until the next attempt."""
+RetryListener = Callable[[str, float], Awaitable[bool]]
+"""Gets the reason of a failure and the seconds until the next attempt. Returns whether it can wait that long."""
 _listener: ContextVar[RetryListener | None] = ContextVar("listener for retries", default=None)
 
 
@@ -37,10 +37,10 @@ def reporting_retries_to(listener: RetryListener) -> Iterator[None]:
         _listener.reset(token)
 
 
-async def report_retry(reason: str, delay_s: float) -> None:
-    """Tell this task's listener about a retry, if it has one."""
-    if (listener := _listener.get()) is not None:
-        await listener(reason, delay_s)
+async def report_retry(reason: str, delay_s: float) -> bool:
+    """Tell this task's listener about a retry, if it has one. Return False if the listener cannot wait for it."""
+    listener = _listener.get()
+    return listener is None or await listener(reason, delay_s)
 
 
 class Retries:
@@ -67,8 +67,9 @@ class Retries:
         due_s = trio.current_time() - self._first_failure_s + delay_s
         if due_s > self._wait_s_max or (due_s > OUTAGE_S_MAX and not error.retry_after_s):
             return False
+        if not await report_retry(error.message, delay_s):
+            return False
         logger.info("%s failed, next attempt in %.1f s: %s", error.operation, delay_s, error.message)
-        await report_retry(error.message, delay_s)
         await trio.sleep(delay_s)
         return True
 

@@ -354,9 +354,10 @@ class Sources:
             stays_packed=any(other.imports.results for other in build.command.builds),
         )
 
-        async def show_retry(reason: str, delay_s: float) -> None:
+        async def show_retry(reason: str, delay_s: float) -> bool:
             progress.write(2, f"{retry_text(reason, delay_s)}\n".encode())
             await trio.lowlevel.checkpoint()
+            return True
 
         try:
             with reporting_retries_to(show_retry):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import trio
 from quart import Blueprint, Response
 
 from engine.aggregates.values.image.platform import Platform
@@ -19,6 +20,8 @@ from engine.reactors.image import progress
 from engine.reactors.image.reactor import ImageReactor
 
 TAR = "application/x-tar"
+_SILENT_RETRIES_S = 5.0
+"""How long after its first failure a pull is still repeated, if its response has not begun."""
 _ESCAPED_HOST = regexp.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
 """A URL with escaped ASCII in its host, which was probably a path. Source: Go's net/url."""
 
@@ -75,6 +78,33 @@ def blueprint(images: ImageReactor) -> Blueprint:
     return routes
 
 
+class _PullOutput:
+    """The messages of one pull, of which a retry is never the first.
+
+    The first message commits the status 200. docker-py ignores errors in the stream, so a pull that fails to get its
+    manifest after that would return the old image as if it were up to date.
+    """
+
+    def __init__(self, emit: Emit, name: str) -> None:
+        self._emit = emit
+        self._name = name
+        self._has_begun = False
+        self._deadline_s: float | None = None
+
+    async def emit(self, message: object) -> None:
+        self._has_begun = True
+        await self._emit(message)
+
+    async def on_retry(self, reason: str, delay_s: float) -> bool:
+        """Show a retry if the response has begun. Until then, allow only those of a few seconds."""
+        if self._has_begun:
+            await self._emit(progress.update(self._name, progress.retry_text(reason, delay_s)))
+            return True
+        if self._deadline_s is None:
+            self._deadline_s = trio.current_time() + _SILENT_RETRIES_S
+        return trio.current_time() + delay_s <= self._deadline_s
+
+
 async def _pull(images: ImageReactor, query: Query, platform: Platform | None) -> Response:
     reference, all_tags = pull_reference(query.text("fromImage"), query.text("tag"))
     if reference.familiar_name == "scratch":
@@ -89,12 +119,10 @@ async def _pull(images: ImageReactor, query: Query, platform: Platform | None) -
     cause = cause_of(request)
 
     async def produce(emit: Emit) -> None:
-        async def show_retry(reason: str, delay_s: float) -> None:
-            await emit(progress.update(reference.familiar, progress.retry_text(reason, delay_s)))
-
+        output = _PullOutput(emit, reference.familiar)
         try:
-            with reporting_retries_to(show_retry):
-                await images.pull(options, emit, cause)
+            with reporting_retries_to(output.on_retry):
+                await images.pull(options, output.emit, cause)
         except AuthenticationError as error:
             # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
             raise DriverError(error.operation, error.message) from error

@@ -92,11 +92,12 @@ class Download:
         self.error = error
         self.enter(Phase.FAILED)
 
-    async def announce_retry(self, reason: str, delay_s: float) -> None:
+    async def announce_retry(self, reason: str, delay_s: float) -> bool:
         self.retries += 1
         self.retry_reason, self.retry_in_s = reason, delay_s
         self.enter(Phase.RETRYING)
         await trio.lowlevel.checkpoint()
+        return True
 
     async def wait_for_change(self, phase: Phase, retries: int) -> None:
         """Wait until the phase or the number of retries is another."""

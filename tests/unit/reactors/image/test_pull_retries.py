@@ -1,4 +1,4 @@
-"""A pull that waits for a registry says so."""
+"""A pull that waits for a registry says so, unless that would turn an HTTP status into an error in the stream."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.served_engine import running_engine
 pytestmark = pytest.mark.root
 
 
-async def test_each_retry_of_a_manifest_a_configuration_and_a_layer_is_shown_with_its_reason(tmp_path: Path) -> None:
+async def test_each_retry_after_the_manifest_is_shown_with_its_reason(tmp_path: Path) -> None:
     image = image_of(layer_of({"file": b"content"}))
     attempts = Counter[str]()
 
@@ -38,5 +38,19 @@ async def test_each_retry_of_a_manifest_a_configuration_and_a_layer_is_shown_wit
         ):
             statuses = [line["status"] for line in await engine.lines("POST", pull(f"{server.address}/app"))]
     expected = [f"Retrying in 1 second (toomanyrequests: Rate exceeded {attempt})" for attempt in (1, 2)]
-    assert [status for status in statuses if status.startswith("Retrying")] == 3 * expected
+    assert [status for status in statuses if status.startswith("Retrying")] == 2 * expected
+    assert statuses[0] == "Pulling from app"
     assert "Downloaded newer image" in statuses[-1]
+
+
+@pytest.mark.parametrize("headers", [{}, {"Retry_After": "60"}], ids=["without-a-pause", "with-a-long-pause"])
+async def test_a_rate_limit_on_the_manifest_is_an_http_status(tmp_path: Path, headers: dict[str, str]) -> None:
+    body = json.dumps({"errors": [{"code": "TOOMANYREQUESTS", "message": "Rate exceeded"}]}).encode()
+    with serving(lambda request: answer(request, 429, body, **headers)) as server:
+        async with (
+            RegistryClient(RegistryPolicy(), backoff_s=(0.1, 15.0)) as client,
+            running_engine(tmp_path, registry_port=client) as engine,
+        ):
+            response = await engine.ask("POST", pull(f"{server.address}/app"))
+        assert len(server.seen) == (1 if headers else 2)
+    assert response == (503, {"message": "toomanyrequests: Rate exceeded"})
