@@ -231,5 +231,7 @@ class VertexProgress:
                 )
                 self._layers[layer] = replace(transfer, current=current, total=total, at=now)
                 self._progress.show(self._layers[layer])
+            case {"id": str(layer), "status": str(status)} if status.startswith("Retrying"):
+                self.write(2, f"{layer}: {status}\n".encode())
             case {"id": str(layer), "status": "Pushed" | "Pull complete"} if layer in self._layers:
                 self._progress.show(replace(self._layers.pop(layer), at=now, completed_at=now))
