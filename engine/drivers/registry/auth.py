@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.challenges import Challenge, challenges
-from engine.drivers.registry.errors import refusal
-from engine.drivers.registry.http import Transport
+from engine.drivers.registry.errors import refusal, refusal_by_other_host
+from engine.drivers.registry.http import Transport, url_of
 from engine.drivers.registry.policy import Endpoint
 from engine.lib.concurrency.caches import Cache
 from engine.lib.errors import AuthenticationError, DriverError, ErrorKind
@@ -79,7 +79,7 @@ class Tokens:
         """
         schemes = {challenge.scheme: challenge for challenge in reversed(offered)}
         if credentials is not None and credentials.registry_token:
-            return f"Bearer {credentials.registry_token}"
+            return f"Bearer {_checked_token(credentials.registry_token)}"
         if "bearer" in schemes:
             return f"Bearer {await self._token(endpoint, schemes['bearer'], scope, credentials)}"
         if "basic" in schemes:
@@ -101,9 +101,10 @@ class Tokens:
             scope: Used if the challenge names none.
 
         Returns:
-            A token for that host alone; None if it offers no bearer tokens, or none without a login.
+            A token for that host alone; None if it offers no bearer tokens.
 
         Raises:
+            AuthenticationError: The token server has refused, as it does for a private or a mistyped name.
             DriverError: The token server has failed, or has no TLS although the host has.
         """
         challenge = next((challenge for challenge in challenges(response) if challenge.scheme == "bearer"), None)
@@ -114,8 +115,8 @@ class Tokens:
         audience = f"{response.url.scheme}://{response.url.netloc.decode()}"
         try:
             return await self._token(anonymous, challenge, challenge.parameters.get("scope") or scope, None, audience)
-        except AuthenticationError:
-            return None
+        except AuthenticationError as error:
+            raise refusal_by_other_host(response.url, error) from error
 
     async def identity_token(self, endpoint: Endpoint, challenge: Challenge, credentials: Credentials) -> str:
         """For a login: check credentials with the token server. Returns a refresh token, or "" if there is none."""
@@ -151,7 +152,7 @@ class Tokens:
             return self._remember(key, answer)
 
     def _remember(self, key: str, answer: TokenAnswer) -> str:
-        token = answer.token or answer.access_token
+        token = _checked_token(answer.token or answer.access_token or "")
         if not token:
             raise DriverError("registry", "authorization server did not include a token in the response")
         lifetime = min(max(answer.expires_in or 0, _EXPIRES_S_DEFAULT), _EXPIRES_S_MAX) - _EXPIRES_EARLY_S
@@ -204,11 +205,19 @@ class Tokens:
         )
 
 
+def _checked_token(token: str) -> str:
+    """Return a token without surrounding space. Raises DriverError, without the token, if no header can carry it."""
+    token = token.strip()
+    if not (token.isascii() and token.isprintable()):
+        raise DriverError("registry", "the bearer token has characters that are invalid in a header")
+    return token
+
+
 def _realm_of(challenge: Challenge) -> httpx.URL:
     """Return the URL of a challenge's token server. Raises DriverError."""
     try:
-        realm = httpx.URL(challenge.parameters.get("realm", ""))
-    except httpx.InvalidURL:
+        realm = url_of(challenge.parameters.get("realm", ""))
+    except DriverError:
         realm = httpx.URL()
     if realm.scheme not in ("http", "https") or not realm.host:
         raise DriverError("registry", f"invalid realm {challenge.parameters.get('realm', '')!r} in a challenge")

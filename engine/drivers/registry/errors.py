@@ -17,7 +17,7 @@ import msgspec
 
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.registry.challenges import challenges
-from engine.lib.errors import DriverError, ErrorKind, PullDeniedError
+from engine.lib.errors import AuthenticationError, DriverError, ErrorKind, PullDeniedError
 from engine.lib.sockets.http_transport import TunnelRefusedError
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -61,12 +61,15 @@ def refusal(response: httpx.Response, body: bytes, reference: Reference | None, 
     return DriverError(operation, cause, kind=kind, retriable=retriable, retry_after_s=pause_s)
 
 
-def refusal_by_other_host(response: httpx.Response, body: bytes, operation: str) -> DriverError:
-    """Like `refusal`, for a host to which the registry has redirected. Its URL is left out: it may be signed."""
-    error = refusal(response, body, None, operation)
-    message = f"{response.url.netloc.decode()}, to which the registry has redirected: {error.message}"
-    return DriverError(
-        operation, message, kind=error.kind, retriable=error.retriable, retry_after_s=error.retry_after_s
+def refusal_by_other_host(url: httpx.URL, error: DriverError) -> DriverError:
+    """Add the host to which the registry has redirected to its error. The rest of the URL may be signed.
+
+    That host never gets credentials, so its 401 must not make a client ask for a login.
+    """
+    message = f"{url.netloc.decode()}, to which the registry has redirected: {error.message}"
+    error_type = AuthenticationError if error.kind is ErrorKind.UNAUTHORIZED else DriverError
+    return error_type(
+        error.operation, message, kind=error.kind, retriable=error.retriable, retry_after_s=error.retry_after_s
     )
 
 

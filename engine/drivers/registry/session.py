@@ -277,7 +277,7 @@ class Session:
             if not offered:
                 break
         if not endpoint.serves(response.url):
-            raise refusal_by_other_host(response, body, request.operation)
+            raise refusal_by_other_host(response.url, refusal(response, body, None, request.operation))
         pulling = request.to_pull and request.actions == READ
         raise refusal(response, body, request.reference if pulling else None, request.operation)
 

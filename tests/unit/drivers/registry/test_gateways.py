@@ -16,7 +16,7 @@ import pytest
 from engine.aggregates.values.image.reference import parse
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.policy import RegistryPolicy
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import AuthenticationError, DriverError, ErrorKind
 from tests.support.certificates import Authority
 from tests.support.parts.registry_client import BLOB, BLOB_DIGEST, MANIFEST, impatient
 from tests.support.servers.company_registry import ADDRESS, Host, Request
@@ -57,7 +57,8 @@ class Hosts:
             self.leaks.append(request.path)
         if is_for_token:
             self.token_requests.append(parse_qs(urlsplit(request.path).query))
-            return request.answer(200 if self.token else 403, body=json.dumps({"token": self.token}).encode())
+            document = {"token": self.token} if self.token else {"errors": [{"code": "DENIED", "message": "no"}]}
+            return request.answer(200 if self.token else 403, body=json.dumps(document).encode())
         if request.server is self.storage:
             return request.answer(200, body=BLOB)
         if authorization != f"Bearer {self.token}":
@@ -100,7 +101,7 @@ async def test_a_token_that_the_other_registry_has_revoked_is_replaced(hosts: Ho
 async def test_a_private_image_of_the_other_registry_is_refused_with_its_name(hosts: Hosts) -> None:
     hosts.token = None
     async with impatient(hosts.policy) as client:
-        with pytest.raises(DriverError, match=f"{hosts.registry.address}, to which the registry has") as raised:
+        with pytest.raises(AuthenticationError, match=f"{hosts.registry.address}, to which .*: denied: no") as raised:
             await client.manifest(hosts.image, USER)
     assert raised.value.kind is ErrorKind.UNAUTHORIZED
 
@@ -109,4 +110,21 @@ async def test_the_other_registry_cannot_name_a_token_server_without_tls(hosts: 
     hosts.realm = "http://127.0.0.1:1/token"
     async with impatient(hosts.policy) as client:
         with pytest.raises(DriverError, match="without TLS"):
+            await client.manifest(hosts.image, USER)
+
+
+@pytest.mark.parametrize("token", ["hidden-\u00e9", "hidden\r\nX-Other: header"])
+async def test_a_token_that_no_header_can_carry_is_refused_once_and_not_shown(hosts: Hosts, token: str) -> None:
+    hosts.token = token
+    async with impatient(hosts.policy) as client:
+        with pytest.raises(DriverError, match="invalid in a header") as raised:
+            await client.manifest(hosts.image, USER)
+    assert "hidden" not in raised.value.message
+    assert len(hosts.token_requests) == 1
+
+
+async def test_a_realm_with_invalid_punycode_is_refused(hosts: Hosts) -> None:
+    hosts.realm = "https://xn--a/"
+    async with impatient(hosts.policy) as client:
+        with pytest.raises(DriverError, match="invalid realm"):
             await client.manifest(hosts.image, USER)
