@@ -410,6 +410,8 @@ def test_a_command_says_so_if_its_python_was_removed(tmp_path: Path) -> None:
 
 
 MOUNT_A_VOLUME = "mount --bind /run/own /var/lib/ishmael/volumes/bound"
+RUN_A_CONTAINER = "mkdir -p /run/ishmael/groups; touch /run/ishmael/groups/4f5e"
+RUN_AN_ENGINE = "exec 9>/var/lib/ishmael/lock; flock 9"
 
 
 @pytest.mark.parametrize(
@@ -420,8 +422,12 @@ MOUNT_A_VOLUME = "mount --bind /run/own /var/lib/ishmael/volumes/bound"
         pytest.param("", MOUNT_A_VOLUME, False, id="a-volume-mounted-later"),
         pytest.param("", "touch /var/lib/ishmael/migration.json", False, id="migrated-later"),
         pytest.param("mount --bind /run/own /etc/ishmael/certs.d", "", False, id="mounted-certificates"),
-        pytest.param("mkdir -p /run/ishmael/groups; touch /run/ishmael/groups/4f5e", "", False, id="containers-run"),
-        pytest.param("exec 9>/var/lib/ishmael/lock; flock 9", "", False, id="an-engine-runs"),
+        pytest.param(RUN_A_CONTAINER, "", False, id="containers-run"),
+        pytest.param("", RUN_A_CONTAINER, False, id="containers-run-later"),
+        pytest.param(RUN_AN_ENGINE, "", False, id="an-engine-runs"),
+        pytest.param("", RUN_AN_ENGINE, False, id="an-engine-runs-later"),
+        pytest.param("", "mkdir /var/lib/ishmael/1.1; exec 9>/var/lib/ishmael/1.1/lock; flock 9", False, id="remapped"),
+        pytest.param("touch /var/lib/ishmael/lock", "", True, id="an-engine-has-run"),
     ],
 )
 def test_the_command_that_a_purge_prints_deletes_only_the_engines_files(

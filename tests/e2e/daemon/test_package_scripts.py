@@ -38,11 +38,12 @@ def test_a_purge_keeps_the_data_and_offers_to_delete_only_what_is_the_engines(tm
         data / "volumes/table": "rows",
         data / {"remapped": "100000.100000/events.db", "foreign": "other"}.get(reason, "events.db"): "",
         config / "daemon.json": '{"data-root": "/srv/disk"}' if reason == "configured" else "{}",
+        (drop_ins := tmp_path / "etc/systemd/system/ishmael.service.d") / "disks.conf": "RequiresMountsFor=/srv",
     }
     if reason == "migrated":
         files[data / "migration.json"] = ""
     elif reason == "in-the-unit":
-        files[tmp_path / "etc/systemd/system/ishmael.service.d/own.conf"] = "ExecStart=ishmaeld --data-root /srv/disk"
+        files[drop_ins / "own.conf"] = "ExecStart=ishmaeld --data-root /srv/disk"
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
@@ -52,6 +53,7 @@ def test_a_purge_keeps_the_data_and_offers_to_delete_only_what_is_the_engines(tm
     assert {path: path.read_text() for path in files} == files
     assert str(data) in output
     assert str(config) in output
+    assert str(drop_ins) in output
     assert ("/srv/disk" in output) == (reason in ("configured", "in-the-unit"))
     assert ("rm -rf" in output) == (reason in ("", "remapped"))
 
