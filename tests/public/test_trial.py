@@ -6,11 +6,12 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
 
-from tests.public.trial import Outcome, Plan, verdict
+from tests.public.trial import Outcome, Plan, docker, outcome_of, verdict
 from tests.support.engine import ROOT, Engine
 from tests.support.images import busybox_image
 from tests.support.network.neighbour_host import standing_in
@@ -41,6 +42,20 @@ def test_the_list_has_twenty_images_from_at_least_six_registries() -> None:
 @pytest.mark.parametrize(("not_tried", "has_passed"), [(5, True), (6, False)])
 def test_at_most_five_checks_may_be_left_out(not_tried: int, has_passed: bool) -> None:
     assert verdict([Outcome.PASSED, *[Outcome.NOT_TRIED] * not_tried])[0] == has_passed
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"), [("exec: no such file", Outcome.FAILED), ("toomanyrequests: Limit", Outcome.NOT_TRIED)]
+)
+def test_a_retry_does_not_decide_whether_the_quota_is_used_up(error: str, outcome: Outcome) -> None:
+    output = f" c27e182d78ca Retrying in 1 second (toomanyrequests: Limit)\nError response from daemon: {error}\n"
+    engine = mock.Mock(Engine)
+    engine.cli.return_value = subprocess.CompletedProcess([], 1, "", output)
+
+    def check() -> None:
+        docker(engine, "compose", "up")
+
+    assert outcome_of(check)[0] is outcome
 
 
 @pytest.mark.root

@@ -77,11 +77,19 @@ class CheckError(Exception):
     """A check has failed. The last line of the message says why."""
 
 
+class QuotaError(CheckError):
+    """A command has failed because a registry's quota is used up."""
+
+
 def docker(engine: Engine, *arguments: str) -> str:
     """Return the output of a command. Raises CheckError."""
     done = engine.cli(*arguments, check=False, timeout_s=COMMAND_S)
     if done.returncode:
-        raise CheckError(f"docker {' '.join(arguments)}: status {done.returncode}\n{done.stdout}{done.stderr}")
+        output = done.stdout + done.stderr
+        # A retry may have succeeded. If none has, the error repeats the reason.
+        lines = [line for line in output.splitlines() if "Retrying in " not in line]
+        error_type = QuotaError if any(text in line for text in QUOTA_MESSAGES for line in lines) else CheckError
+        raise error_type(f"docker {' '.join(arguments)}: status {done.returncode}\n{output}")
     return done.stdout.strip()
 
 
@@ -144,7 +152,7 @@ def outcome_of(check: Callable[[], None]) -> tuple[Outcome, str]:
         check()
     except (CheckError, subprocess.TimeoutExpired) as error:
         print(message := str(error).strip())
-        if any(text in message for text in QUOTA_MESSAGES):
+        if isinstance(error, QuotaError):
             return Outcome.NOT_TRIED, "the registry's quota is used up"
         return Outcome.FAILED, message.splitlines()[-1]
     return Outcome.PASSED, ""
