@@ -164,9 +164,20 @@ fetch_dockerd() {
     ! lacks dockerd libdevmapper || fetch libdevmapper1.02.1 "$libraries/libdevmapper.so.1.02.1"
 }
 fetch_dockerd || echo "no dockerd: its tests will be skipped" >&2
+
+# `docker backup` needs version 0.18, which Debian has since release 13.
+fetch_restic() {
+    ! "$tools/usr/bin/restic" version 2>/dev/null | grep -q '^restic 0\.1[0-7]\.' || rm "$tools/usr/bin/restic"
+    [ ! -e "$tools/usr/bin/restic" ] || return 0
+    if dpkg --compare-versions "$(candidate restic | grep '^[0-9]')" ge 0.18; then
+        fetch restic usr/bin/restic
+    else
+        with_release trixie fetch restic usr/bin/restic
+    fi
+}
+fetch_restic || echo "no restic of version 0.18: the tests of backups need one on PATH" >&2
 [ "${1:-}" != core ] || exit 0
 
-fetch restic usr/bin/restic
 fetch openssh-sftp-server usr/lib/openssh/sftp-server
 .venv/bin/python -c 'from tests.crash.stack import image_archive; image_archive()' ||
     echo "no image with PostgreSQL: the drill of a backup will be skipped" >&2

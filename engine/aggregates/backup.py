@@ -26,15 +26,12 @@ class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         key: Identifies this restore: the backup that it reads, and the destinations that it writes to.
-        folders: The host folders that were empty when the restore began to use them. Each path maps to an id that
-            distinguishes the directory from a later one at the same path.
-        has_data: The volumes and folders in the backup's snapshot have been imported. Its other files and folders are
-            restored afterwards.
+        folders: The folders and files of the host that were empty when the restore began to use them. Each path maps to
+            an id that distinguishes it from a later one at the same path.
     """
 
     key: str
     folders: Mapping[str, str] = {}
-    has_data: bool = False
 
 
 class BackupCommand(Command, frozen=True, kw_only=True):
@@ -73,10 +70,6 @@ class BeginRestore(BackupCommand, frozen=True, kw_only=True):
     folders: Mapping[str, str]
 
 
-class ReportDataImported(BackupCommand, frozen=True, kw_only=True):
-    restore_key: str
-
-
 class EndRestore(BackupCommand, frozen=True, kw_only=True):
     restore_key: str
 
@@ -100,7 +93,7 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
     """A backup has been stored in the restic repository.
 
     Attributes:
-        backup_id: The id of restic's snapshot of the backup's index.
+        backup_id: The id of restic's snapshot.
         mount_points: The host's mount points at, above or below each saved folder. If one is gone, a later backup of
             that folder fails, unless it excludes the mount point.
         undecided: What the backup lacks until the user has it copied or excludes it, each with these choices.
@@ -140,7 +133,7 @@ class BackupsReset(Event, frozen=True, kw_only=True):
 
 
 BackupEvent = BackupsWatched | BackupSucceeded | BackupFailed | RestoreProgressed | RestoreEnded | BackupsReset
-BackupCommands = WatchBackups | EndBackup | BeginRestore | ReportDataImported | EndRestore | ResetBackups
+BackupCommands = WatchBackups | EndBackup | BeginRestore | EndRestore | ResetBackups
 
 
 class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -210,8 +203,6 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
             is_repeated = state.restore is not None and state.restore.key == command.restore_key
             restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)
             return (RestoreProgressed(restore=replace(restore, folders={**restore.folders, **command.folders})),)
-        case ReportDataImported():
-            return (RestoreProgressed(restore=replace(_restore(state, command.restore_key), has_data=True)),)
         case EndRestore():
             _restore(state, command.restore_key)
             return (RestoreEnded(),)

@@ -68,6 +68,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         left_out: Paths inside a folder that the snapshot excludes, such as `/media`. A restore does not touch them.
         has_any_size: The size limit `folder-snapshot-limit` is waived for this snapshot, and for the data that its
             restore replaces.
+        is_for_backup: `docker backup` reads the snapshot, and mounts the left-out paths on empty entries in it.
     """
 
     snapshot_id: str
@@ -81,6 +82,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     in_place: bool = False
     left_out: tuple[str, ...] = ()
     has_any_size: bool = False
+    is_for_backup: bool = False
 
 
 class SnapshotCommand(Command, frozen=True, kw_only=True):

@@ -92,7 +92,7 @@ GROUPS = (
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
     ActionGroup(
         Risk.SECRETS,
-        "snapshot.create snapshot.diff backup.run backup.check",
+        "snapshot.create snapshot.diff backup.run backup.plan backup.check",
         "They read the folders of containers as root.",
     ),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
@@ -101,7 +101,7 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "container.egress image.list network.list snapshot.list undo.list upgrade.list upgrade.inspect "
+        "container.egress image.list network.list snapshot.list backup.list undo.list upgrade.list upgrade.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "upgrade.outcome supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",

@@ -288,11 +288,11 @@ def _own_sentence(event: Event) -> str:
         case backup.BackupsWatched():
             return f"a backup is due every {format_duration(event.every_ns)}"
         case backup.BackupSucceeded():
-            return f"the backup {event.backup_id} is complete"
+            return f"the backup {event.backup_id} {'lacks undecided data' if event.undecided else 'is complete'}"
         case backup.BackupFailed():
             return f"the backup has failed: {event.failure}"
         case backup.RestoreProgressed():
-            return "is being restored from a backup" + (", and has its data" if event.restore.has_data else "")
+            return "is being restored from a backup"
         case backup.RestoreEnded():
             return "was restored from a backup"
         case backup.BackupsReset():

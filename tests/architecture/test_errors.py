@@ -14,6 +14,7 @@ from tests.architecture.imports import modules
 ERROR_TEXT = re.compile(r"(\w+\.)*(error|reason|\w+\.message|str\(\w+\))(\.lower\(\))?")
 READ_FOREIGN_TEXT = {
     "engine.api.http.json_bodies",  # msgspec
+    "engine.cli.plugins.backup.places",  # restic
     "engine.drivers.linux.storage.tasks.git",
     "engine.drivers.registry.errors",  # OpenSSL
     "engine.lib.gocompat.regexp",  # RE2

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.corpus.looking import REST_S
-from tests.corpus.sources import SYSTEM_FOLDERS, Source, contents_by_use, is_data, is_named, losses
+from tests.corpus.sources import SYSTEM_FOLDERS, Source, contents_by_use, is_data, losses
 from tests.corpus.taming import Needs
 from tests.corpus.upgrades import ADVICE, UpgradeWorker, main, output_of
 from tests.corpus.worker import Setup, serve
@@ -74,15 +74,12 @@ class BackupWorker(UpgradeWorker):
         return output_of(done)
 
     def _restore(self, name: str, system: list[Source]) -> str:
-        """Return the output of a restore. If it is refused, consent, keep system paths, and make the links it names."""
-        done = self._client("docker", "backup", "restore", name, folder="/")
+        """Return the output of a restore. If it is refused, keep the system paths that it names."""
+        restore = ("docker", "backup", "restore", "--yes", name)
+        done = self._client(*restore, folder="/")
         if done.returncode:
-            refusal, _, consent = done.stderr.partition("outside the project, add: ")
-            kept = [f"--folder={source.path}=" for source in system if source.is_named_in(refusal)]
-            if any(is_named(str(link), refusal) for link in self._project.links):
-                self._project.make_links()
-            options = shlex.split(consent.partition("\n")[0])
-            done = self._client("docker", "backup", "restore", name, *options, *kept, folder="/")
+            kept = [f"--folder={source.path}=" for source in system if source.is_named_in(done.stderr)]
+            done = self._client(*restore, *kept, folder="/")
         assert not done.returncode, output_of(done)
         return done.stdout
 

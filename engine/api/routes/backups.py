@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import msgspec
 from quart import Blueprint, Response
 
@@ -29,6 +31,15 @@ class _RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
     routes = Blueprint("backups", __name__)
 
+    @routes.get("/backups")
+    async def describe_engine() -> Response:
+        return json_response({"Pid": os.getpid()})
+
+    @routes.post("/backups/<name>/plan")
+    async def plan(name: str) -> Response:
+        check_project_name(name)
+        return json_response(await runs.plan(name, await decode_body(request, BackupRequest)))
+
     @routes.post("/backups/<name>/run")
     async def run(name: str) -> Response:
         check_project_name(name)
@@ -49,10 +60,9 @@ def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
     @routes.post("/backups/<name>/check")
     async def check(name: str) -> Response:
         body = await decode_body(request, _RestoreBody)
-        system_paths = await runs.system_paths(list(map(normalized, body.paths)))
+        await runs.wait_for_restores(list(map(normalized, body.paths)))
         restore = store.log.state(BACKUP, name).restore or Restore(key="")
-        unfinished = {"Key": restore.key, "Folders": restore.folders, "HasData": restore.has_data}
-        return json_response({"SystemPaths": system_paths, **unfinished})
+        return json_response({"Key": restore.key, "Folders": restore.folders})
 
     @routes.post("/backups/<name>/restore")
     async def begin_restore(name: str) -> Response:

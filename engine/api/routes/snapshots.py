@@ -10,7 +10,6 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from engine.aggregates.backup import ReportDataImported
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.upgrade import check_unlocked
@@ -125,12 +124,10 @@ def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
     async def import_project() -> Response:
         query = Query.of(request)
         pairs = (folder.rpartition("=") for folder in query.all("folder"))
-        places = {normalized(old) if "/" in old else old: new and normalized(new) for old, _, new in pairs}
+        places = {normalized(old): new and normalized(new) for old, _, new in pairs}
         project = query.text("project")
         others = query.all("volume")
-        key = query.text("restore")
-        commands = [ReportDataImported(project=project, restore_key=key)] if key else []
-        result = await archives.import_archive(project, places, others, request.body, cause_of(request), commands)
+        result = await archives.import_archive(project, places, others, request.body, cause_of(request))
         return json_response(dict(zip(("Restored", "Images", "Warnings"), result, strict=True)), 201)
 
 

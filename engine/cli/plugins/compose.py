@@ -92,11 +92,16 @@ class Compose:
         return json.loads(self._output([*self._options, "config", "--format", "json"]))
 
     def model_with_env_files(self) -> Any:
-        """Like `model`, but services have their `env_file`. Compose 2.26 leaves the variables in it unresolved."""
-        words = [*self._options, "config", "--format", "json"]
-        command = [*self._client.docker, "compose", *words, "--no-env-resolution"]
-        done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
-        return json.loads(self._output([*words, "--no-interpolate"]) if done.returncode else done.stdout)
+        """Like `model`, but services have their `env_file`; None if Compose cannot print that.
+
+        Compose 2.26 leaves the variables in it unresolved, and fails on some, such as `${A:-a}:/a:ro` in a volume.
+        """
+        for option in ("--no-env-resolution", "--no-interpolate"):
+            command = self.command("config", "--format", "json", option)
+            done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+            if not done.returncode:
+                return json.loads(done.stdout)
+        return None
 
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         """Return the services of inactive profiles. An error in one of them must not fail the upgrade."""

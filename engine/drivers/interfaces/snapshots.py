@@ -25,6 +25,7 @@ class TreeCopy(NamedTuple):
         is_for_swap: A volume will get the copy, so it shares no file. Neither does any copy of a snapshot.
         left_out: The paths in a folder that are not copied, such as `/media`.
         has_any_size: The option `folder-snapshot-limit` does not apply.
+        has_mount_points: The copy gets an empty directory or file for each path in `left_out` that exists.
     """
 
     snapshot_id: str
@@ -34,6 +35,7 @@ class TreeCopy(NamedTuple):
     is_for_swap: bool = False
     left_out: tuple[str, ...] = ()
     has_any_size: bool = False
+    has_mount_points: bool = False
 
 
 class CopySize(NamedTuple):
@@ -102,6 +104,10 @@ class SnapshotReader(Protocol):
         Raises:
             DriverError: CONFLICT if something is mounted inside its data, so that it cannot be restored at all.
         """
+        ...
+
+    def location(self, snapshot_id: str) -> str:
+        """Return the directory of the host that has a snapshot's files. Nothing may write to it."""
         ...
 
     async def snapshot_ids(self) -> Sequence[str]:

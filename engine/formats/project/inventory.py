@@ -42,6 +42,7 @@ class Category(enum.Enum):
     PARTIAL_FILE = "partial file"
     WRITABLE = "writable"
     PROJECT_FOLDER = "project folder"
+    PROJECT_FILE = "project file"
     OTHER_PROJECT = "other project"
     READ_ONLY = "read-only"
     UNUSED = "unused"
@@ -99,7 +100,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, renam
 
     Attributes:
         source: The volume's name, or the real path.
-        mounts: Empty for the project's folder unless it is mounted, and for a part that a copy leaves out.
+        mounts: Empty for what is not mounted, such as the project's folder or a part that a copy leaves out.
         is_writable: The project can write to it, through a mount of its own or of a folder above it.
         links: The target of each symbolic link through which the mounts reach it, by the link's path.
         owner: The name of the project that has it, for the category OTHER_PROJECT.
@@ -141,7 +142,7 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """All sources of a project at one moment.
 
     Attributes:
-        services: The services in the Compose file. Only their labels can be changed by editing that file.
+        services: The services in the Compose file; none if that file is not known.
         entries: By their sources, in sorted order.
     """
 
@@ -187,9 +188,9 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     def _lists(self, entry: Entry) -> bool:
         return self.purpose is Purpose.BACKUP or entry.category is Category.UNUSED
 
-    def is_labellable(self, entry: Entry) -> bool:
-        """Return whether a label in the Compose file can include an entry or leave it out."""
-        return any(mount.service in self.services for mount in entry.mounts)
+    def mount_to_label(self, entry: Entry) -> Mount | None:
+        """Return a mount whose label can include an entry or leave it out. An orphan's label cannot be changed."""
+        return next((mount for mount in entry.mounts if mount.service in self.services or not self.services), None)
 
 
 def folders_above(source: str) -> Iterator[str]:

@@ -24,7 +24,8 @@ def describe(inventory: Inventory) -> Iterator[str]:
         yield f"The snapshot covers: {', '.join(sorted(in_snapshot))}."
     else:
         yield "There is no data for a snapshot."
-    if copied := [_with_skipped_parts(inventory, entry) for entry in trees[Method.COPY] if entry.exists]:
+    shown = (entry for entry in trees[Method.COPY] if entry.exists and not _is_obvious(inventory, entry))
+    if copied := [_with_skipped_parts(inventory, entry) for entry in shown]:
         yield f"Copied while in use: {', '.join(copied)}."
     unsaved = list(map(with_reason, inventory.unsaved()))
     if not is_upgrade:
@@ -43,6 +44,12 @@ def with_reason(entry: Entry) -> str:
     else:
         reason = _REASONS[entry.category]
     return f"{entry.name} ({reason})"
+
+
+def _is_obvious(inventory: Inventory, entry: Entry) -> bool:
+    """Return whether an entry is a Compose file or an env file in a folder that is copied anyway."""
+    parent = inventory.parent_of(entry.source)
+    return entry.category is Category.PROJECT_FILE and parent is not None and parent.method is Method.COPY
 
 
 def _with_skipped_parts(inventory: Inventory, tree: Entry) -> str:

@@ -1,7 +1,8 @@
 """The engine's part in `docker backup`: it takes a snapshot, keeps it while the client uploads, and records the result.
 
 A run is one backup of one Compose project, and lasts as long as the client's request stays open. If the client is
-killed, the engine removes the snapshot and records the backup as failed.
+killed, the engine removes the snapshot and records the backup as failed. The snapshot of a good backup stays as the
+base of the next, which then copies only the files that have changed.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from typing import Annotated
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.backup import EndBackup, MountPoints, WatchBackups, unfinished_restore
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.decider import Cause
+from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.volume.folders import Folder, is_within
-from engine.aggregates.values.volume.path_info import Zone
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.eventlog.store import StateStore
 from engine.formats.project.inventory import Inventory, Kind, Method, Purpose
@@ -27,8 +29,9 @@ from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.printable import printable, without_credentials
 from engine.operations.project.snapshots import ProjectSnapshots
-from engine.operations.project.survey import SurveyRequest
+from engine.operations.project.survey import Survey, SurveyRequest
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
+from engine.planning.project.redirects import writers_of_host
 from engine.planning.project.refusals import undecided
 from engine.planning.project.services import WantedService
 from engine.planning.upgrade.tags import TIME_NS_MAX
@@ -36,11 +39,10 @@ from engine.reactors.volume.freezing import wait_for_snapshots
 
 HEARTBEAT_S = 1.0
 """Only a write shows that the client has gone."""
-KEEP_NS = 7 * 86_400 * SECOND_NS
-"""How long the snapshot stays if the engine dies during a run, and no further run removes it."""
+KEEP_NS = 8 * 86_400 * SECOND_NS
+"""How long a snapshot stays if no further run replaces it."""
 REMOVAL_S = 30.0
 FAILURE_LENGTH_MAX = 1500
-_PREFIX = "backup-"
 
 Emit = Callable[[object], Awaitable[None]]
 
@@ -49,8 +51,9 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """What `docker backup` is to save.
 
     Attributes:
-        folder: The absolute path of the project's folder.
+        folder: The absolute path of the project's folder; "" if its files are not on this host.
         files: The absolute paths of the Compose files.
+        env_files: The absolute paths of the files with variables.
         excluded: The values of `--exclude`, as `SurveyRequest` takes them.
         every: The interval at which backups are due, in ns; 0 keeps the interval that was set before.
     """
@@ -58,8 +61,32 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     services: dict[str, WantedService] = {}
     folder: str = ""
     files: tuple[str, ...] = ()
+    env_files: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
     every: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
+
+    def survey_of(self, project: str) -> SurveyRequest:
+        own_files = (*self.files, *self.env_files)
+        return SurveyRequest(project, Purpose.BACKUP, self.services, self.files, self.folder, self.excluded, own_files)
+
+
+class BackupPlan(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What a backup saves.
+
+    Attributes:
+        undecided: What it lacks until the user decides about it, each with the choices.
+        containers: The ids of the project's containers.
+        held_images: The ids of the images in the versions that `docker upgrade` has rolled back.
+        writable_folders: The real paths that containers of any project can write, and in which they can swap links.
+        sizes: The size in bytes of each tree that is saved. Only a dry run measures them.
+    """
+
+    inventory: Inventory
+    undecided: tuple[str, ...]
+    containers: list[str]
+    held_images: list[str]
+    writable_folders: list[str]
+    sizes: dict[str, int] = {}
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -81,7 +108,8 @@ class _Run:
     Attributes:
         report: How it ends.
         mount_points: The mount points of the folders that it saves.
-        undecided: What it lacks until the user decides about it, each with the choices.
+        undecided: See `BackupPlan`.
+        snapshot_name: The name of its snapshots, once it has one.
         scope: Cancelled when the client has given that report.
         ended: Set when the snapshot is removed and the end is recorded.
     """
@@ -90,6 +118,7 @@ class _Run:
     report: BackupReport = BackupReport(failure="`docker backup` was interrupted")  # noqa: RUF009 - it is frozen
     mount_points: MountPoints = dataclasses.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
+    snapshot_name: str = ""
     scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
     ended: trio.Event = dataclasses.field(default_factory=trio.Event)
 
@@ -120,7 +149,8 @@ class BackupRuns:
                 await self._watch(project, request.every, cause)
                 async with background_nursery() as nursery:
                     nursery.start_soon(_beat, emit)
-                    await emit({"Snapshot": await self._take(project, request, run, emit, cause)})
+                    await self._take(project, request, run, emit, cause)
+                    await emit({"Snapshots": self._locations(project, run.snapshot_name)})
                     await trio.sleep_forever()
         except (Rejected, DriverError) as error:
             run.report = BackupReport(failure=error.message)
@@ -129,8 +159,14 @@ class BackupRuns:
             with trio.CancelScope(shield=True):
                 await self._end(project, run, cause)
 
+    async def plan(self, project: str, request: BackupRequest) -> BackupPlan:
+        """Return what a backup would save, with the sizes. It makes the same checks, and changes nothing."""
+        survey = await self.projects.survey(request.survey_of(project))
+        await self._checked_mount_points(survey.inventory)
+        return replace(self._plan_of(survey), sizes=await self.projects.surveyor.sizes(survey))
+
     async def report(self, project: str, report: BackupReport, cause: Cause) -> None:
-        """Record whether a backup has succeeded. If its run is still open, end the run and remove its snapshot.
+        """Record whether a backup has succeeded. If its run is still open, end the run.
 
         A failure report for a run that has already ended is ignored if the project's last backup is recorded as failed.
         """
@@ -146,14 +182,12 @@ class BackupRuns:
         ):
             await self._record(project, report, self._last_mount_points(project), (), cause)
 
-    async def system_paths(self, paths: Sequence[str]) -> list[str]:
-        """Return those of the real paths to which no restore may write.
+    async def wait_for_restores(self, paths: Sequence[str]) -> None:
+        """Wait for any restore of a snapshot that is overwriting one of the real paths.
 
-        This first waits for any snapshot restore that is overwriting one of the paths. The engine completes such a
-        restore even if its client was interrupted, and the caller must not write there in the meantime.
+        The engine completes such a restore even if its client was interrupted, and nobody may write there meanwhile.
         """
         await wait_for_snapshots(self._store, list(map(Folder, paths)))
-        return [path for path in paths if (await self._files.examine(path, path)).zone is not Zone.ORDINARY]
 
     async def _watch(self, project: str, every_ns: int, cause: Cause) -> None:
         watch = WatchBackups(project=project, at=self._store.clock.now_ns(), every_ns=every_ns)
@@ -162,7 +196,7 @@ class BackupRuns:
     async def _end(self, project: str, run: _Run, cause: Cause) -> None:
         try:
             with trio.move_on_after(REMOVAL_S), suppress(Rejected, DriverError):  # They expire in any case.
-                await self._remove_snapshots(project, cause)
+                await self._keep_only_base(project, run, cause)
             with suppress(DriverError):  # It is recorded as soon as the log can be written.
                 await self._record(project, run.report, run.mount_points, run.undecided, cause)
         finally:
@@ -183,58 +217,77 @@ class BackupRuns:
         )
         await self._store.record_outcome(end, cause=cause)
 
-    async def _remove_snapshots(self, project: str, cause: Cause) -> None:
-        ready = self._store.views.snapshots.all_ready()
-        of_backups = (
-            snapshot for snapshot in ready if snapshot.name.startswith(_PREFIX) and snapshot.spec.keep_for_ns == KEEP_NS
-        )
-        if own := [
-            snapshot for snapshot in of_backups if snapshot.spec.project and snapshot.spec.project.name == project
-        ]:
-            await self._snapshots.remove(own, cause)
+    def _own_snapshots(self, project: str) -> list[SnapshotState]:
+        of_backups = (snapshot for snapshot in self._store.views.snapshots.all_ready() if snapshot.spec.is_for_backup)
+        return [snapshot for snapshot in of_backups if snapshot.spec.project and snapshot.spec.project.name == project]
 
-    async def _take(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> str:
-        """Return the name of a snapshot during which no upgrade was open; "" if the project has no data."""
+    def _locations(self, project: str, name: str) -> dict[str, dict[str, str]]:
+        taken = (snapshot for snapshot in self._own_snapshots(project) if snapshot.name == name)
+        return {
+            snapshot.volume: {"Name": name, "Path": self._files.location(snapshot.spec.snapshot_id)}
+            for snapshot in taken
+        }
+
+    async def _keep_only_base(self, project: str, run: _Run, cause: Cause) -> None:
+        """Remove a project's snapshots for backups, except the base of the next backup if there is plenty of room.
+
+        That is this run's snapshot if it has succeeded, and otherwise the one before. It is kept only if twice its size
+        stays free, which an upgrade needs for its own snapshot and its rollback.
+        """
+        own = self._own_snapshots(project)
+        has_succeeded = not run.report.failure
+        candidates = [snapshot for snapshot in own if (snapshot.name == run.snapshot_name) == has_succeeded]
+        newest = max(candidates, key=lambda snapshot: snapshot.taken_at, default=None)
+        base = [snapshot for snapshot in candidates if newest and snapshot.name == newest.name]
+        if base and await self._files.free_bytes() < 2 * sum(snapshot.size_bytes for snapshot in base):
+            base = []
+        if unneeded := [snapshot for snapshot in own if snapshot not in base]:
+            await self._snapshots.remove(unneeded, cause)
+
+    async def _take(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> None:
+        """Take a snapshot during which no upgrade was open, if the project has data."""
         store = self._store
         if project in store.views.backups.unfinished_restores():
             raise Rejected(Reason.CONFLICT, unfinished_restore(project))
         while True:
-            await self._remove_snapshots(project, cause)
             if store.log.state(UPGRADE, project).is_locked:
                 await emit({"Status": f"Waiting for the upgrade or rollback of {project}."})
                 await store.pump.until(UPGRADE, project, lambda state: not state.is_locked)
             before = store.log.state(UPGRADE, project)
             try:
-                name = await self._take_once(project, request, run, emit, cause)
+                await self._take_once(project, request, run, emit, cause)
             except (Rejected, DriverError):
                 if store.log.state(UPGRADE, project) == before:
                     raise
             else:
                 if not before.is_locked and store.log.state(UPGRADE, project) == before:
-                    return name
+                    return
 
-    async def _take_once(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> str:
-        survey = await self.projects.survey(
-            SurveyRequest(project, Purpose.BACKUP, request.services, request.files, request.folder, request.excluded)
-        )
+    async def _take_once(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> None:
+        run.snapshot_name = ""
+        survey = await self.projects.survey(request.survey_of(project))
         run.mount_points = await self._checked_mount_points(survey.inventory)
-        run.undecided = tuple(map(printable, undecided(survey.inventory)))
-        upgrades = self._store.views.upgrades.get(project)
+        plan = self._plan_of(survey)
+        run.undecided = plan.undecided
+        await emit({"Plan": plan})
+        if sources := [tree.source for tree in survey.snapshot_trees]:
+            earlier = (snapshot.volume for snapshot in self._own_snapshots(project))
+            run.snapshot_name = self._snapshots.new_name("backup-", [*sources, *earlier])
+            await emit({"Status": f"Taking a snapshot of {project}."})
+            terms = SnapshotTerms(KEEP_NS, is_for_backup=True)
+            await self.projects.take(survey, run.snapshot_name, terms, Progress(), cause)
+
+    def _plan_of(self, survey: Survey) -> BackupPlan:
+        views = self._store.views
+        upgrades = views.upgrades.get(survey.request.project)
         held = upgrades.held_versions if upgrades else ()
-        await emit(
-            {
-                "Inventory": survey.inventory,
-                "Undecided": run.undecided,
-                "Containers": [state.container_id for state in survey.containers],
-                "HeldImages": sorted({image_id for version in held for image_id in version.images.values()}),
-            }
+        return BackupPlan(
+            inventory=survey.inventory,
+            undecided=tuple(map(printable, undecided(survey.inventory))),
+            containers=[state.container_id for state in survey.containers],
+            held_images=sorted({image_id for version in held for image_id in version.images.values()}),
+            writable_folders=sorted({folder for writer in writers_of_host(views) for folder in writer.folders}),
         )
-        if not survey.snapshot_trees:
-            return ""
-        name = self._snapshots.new_name(_PREFIX, [tree.source for tree in survey.snapshot_trees])
-        await emit({"Status": f"Taking a snapshot of {project}."})
-        await self.projects.take(survey, name, SnapshotTerms(KEEP_NS), Progress(), cause)
-        return name
 
     def _last_mount_points(self, project: str) -> MountPoints:
         state = self._store.views.backups.get(project)

@@ -21,7 +21,7 @@ class ProjectSnapshots:
 
     def __init__(self, store: StateStore, surveyor: ProjectSurveyor, snapshots: SnapshotOperations) -> None:
         self._store = store
-        self._surveyor = surveyor
+        self.surveyor = surveyor
         self._snapshots = snapshots
 
     async def survey(self, request: SurveyRequest) -> Survey:
@@ -29,7 +29,7 @@ class ProjectSnapshots:
         if not self._store.views.containers.of_scope(f"project/{request.project}"):
             remedy = "after `docker compose down`, run `docker compose create` first"
             raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {request.project}; {remedy}")
-        survey = await self._surveyor.check(await self._surveyor.survey(request))
+        survey = await self.surveyor.check(await self.surveyor.survey(request))
         if survey.refusals:
             problems = (f"{refusal.text}. {refusal.advice}".rstrip() for refusal in survey.refusals)
             raise Rejected(Reason.CONFLICT, " Also, ".join(problems))
@@ -43,7 +43,7 @@ class ProjectSnapshots:
         Return the reference of each snapshot, such as `shop_db@NAME`. Raises Rejected if there is nothing to save.
         """
         project = survey.request.project
-        sources = self._surveyor.snapshot_sources(survey)
+        sources = self.surveyor.snapshot_sources(survey)
         if not sources:
             reasons = "".join(f"; {warning}" for warning in self.warnings(survey))
             raise Rejected(Reason.INVALID, f"the project {project} has no data for a snapshot{reasons}")

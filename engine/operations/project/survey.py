@@ -28,7 +28,7 @@ from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
 from engine.planning.project.mounts import mounts_of, places_of_other_projects, volume_named
-from engine.planning.project.refusals import refusal, refusals_of
+from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
 from engine.planning.snapshot import has_own_files, no_snapshots_of, normalized
 from engine.reactors.settings import LiveSettings
@@ -42,6 +42,7 @@ class SurveyRequest(NamedTuple):
         services: The services of the Compose file; none if that is not known.
         compose_files: The Compose files, in addition to those in the labels of the containers.
         folder: The project's folder, if it is to be saved.
+        own_files: The Compose files and env files, if they are to be saved.
         excluded: The values of `--exclude`: sources, paths of containers that a label leaves out, or paths in a copy.
     """
 
@@ -51,6 +52,7 @@ class SurveyRequest(NamedTuple):
     compose_files: Sequence[str] = ()
     folder: str = ""
     excluded: Sequence[str] = ()
+    own_files: Sequence[str] = ()
 
 
 class Survey(NamedTuple):
@@ -103,7 +105,11 @@ class ProjectSurveyor:
         views = self._store.views
         containers = views.containers.of_scope(f"project/{request.project}")
         finder = _SourceFinder(self._files, self._paths)
-        for mount in mounts_of(containers, request.services, views):
+        mounts = mounts_of(containers, request.services, views)
+        if request.purpose is Purpose.BACKUP:  # The containers say what the data is. The file only adds to it.
+            deployed = {(mount.service, mount.path) for mount in mounts if mount.container_id}
+            mounts = [mount for mount in mounts if mount.container_id or (mount.service, mount.path) not in deployed]
+        for mount in mounts:
             if isinstance(parse_data(mount.source), Folder):
                 await finder.add_path(mount.source, mount)
             else:
@@ -123,6 +129,7 @@ class ProjectSurveyor:
         if request.purpose is Purpose.BACKUP:
             facts = facts._replace(
                 folder=await finder.add_path(normalized(request.folder)) if request.folder else "",
+                files=[await finder.add_path(normalized(path)) for path in request.own_files],
                 excluded=[source for value in request.excluded for source in await finder.add_excluded(value)],
                 paths_without_data=await self._files.paths_without_data(),
                 foreign=await finder.ordinary(places_of_other_projects(request.project, views)),
@@ -205,6 +212,8 @@ class ProjectSurveyor:
     async def _obstacle_to_copy(self, tree: Entry, data: Data, volume: VolumeState | None) -> Obstacle | None:
         if volume is not None and not has_own_files(volume):
             return Obstacle("its files are not on this host")
+        if tree.source in UNCOPYABLE:
+            return Obstacle("it has the host's system, which needs a backup of its own")
         is_unasked = tree.category is Category.READ_ONLY and not tree.has_label(Label.INCLUDE)
         if is_unasked and tree.exists and (remote_type := await self._files.remote_type(data)):
             return Obstacle(f"it is on {remote_type}", may_include=True)
@@ -228,15 +237,27 @@ class ProjectSurveyor:
         return [Folder(await self._files.real_path(normalized(path))) for path in named]
 
     async def _lack_of_room(self, survey: Survey) -> list[Omission]:
-        """Refuse if space is short. A volume is copied again for its restore, but a folder is restored in place."""
+        """Refuse an upgrade if space is short for its snapshot and its rollback.
+
+        A volume is copied again for its restore, but a folder is restored in place. Other commands restore nothing, and
+        the snapshot itself checks that the files that have changed since the last one fit.
+        """
         measured = (tree for tree in survey.snapshot_trees if tree.source in survey.sizes)
         needed = sum(survey.sizes[tree.source].copy_bytes * (2 if tree.kind is Kind.VOLUME else 1) for tree in measured)
-        if survey.inventory.purpose is Purpose.EXPORT or needed <= (free := await self._files.free_bytes()):
+        if survey.inventory.purpose is not Purpose.UPGRADE or needed <= (free := await self._files.free_bytes()):
             return []
         room = f"{human_size(free)} is free beyond the disk's reserve"
         text = f"the snapshot and its restore need up to {human_size(needed)}, and {room}"
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [refusal("room", text, advice)]
+
+    async def sizes(self, survey: Survey) -> dict[str, int]:
+        """Return the size in bytes of each tree that is saved, by its source. One that cannot be read is omitted."""
+        inventory = survey.inventory
+        unknown = (tree for tree in _trees(inventory) if tree.exists and tree.source not in survey.sizes)
+        found = await self._files.copy_sizes({data_of(tree): inventory.relative_holes(tree) for tree in unknown})
+        sizes = {**survey.sizes, **{data.name: size for data, size in found.items()}}
+        return {source: size.file_bytes for source, size in sizes.items()}
 
     async def empty_among(self, survey: Survey, sources: Collection[str]) -> set[str]:
         """Return those of the sources that are missing or have no files. If that is not known, a source has files."""

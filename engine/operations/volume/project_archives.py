@@ -7,14 +7,14 @@ has no other way to tell a complete archive from one that was cut off between tw
 from __future__ import annotations
 
 import tarfile
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping
 from contextlib import aclosing
 from itertools import combinations
 from typing import Annotated, Literal
 
 import msgspec
 
-from engine.aggregates.decider import Cause, Command
+from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
 from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
@@ -101,18 +101,16 @@ class ProjectArchives:
         others: Collection[str],
         archive: AsyncIterator[bytes],
         cause: Cause,
-        commands: Sequence[Command] = (),
     ) -> tuple[list[str], Mapping[str, str], list[str]]:
         """Import a project's archive: create its volumes, and fill its folders, which must be empty or missing.
 
         Args:
             project: The project's name. The archive of another project is refused.
-            places: Maps the original path of each folder in the archive to its path on this host. A folder or volume
+            places: Maps the original path of each folder in the archive to its path on this host. A folder
                 that is mapped to "" is skipped.
             others: The volumes that may be created although their names do not begin with the project's.
             archive: The chunks of the archive.
             cause: The cause to record with the events.
-            commands: More commands for the transaction that commits the import.
 
         Returns:
             The names of the imported volumes and folders, the image of each service, and warnings.
@@ -138,7 +136,7 @@ class ProjectArchives:
             requests[key] = CreateSnapshot(reference=f"{target.name}@{name}", at=store.clock.now_ns(), spec=spec)
         demoted = await snapshots.unpack(requests, rest, cause)
         imported = [store.views.snapshots.find(f"{target}@{name}") for target in names]
-        await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS, lambda: commands))
+        await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS))
         await snapshots.remove(imported, cause)
         warnings = [f"{path} was imported without its setuid bit, setgid bit or capabilities" for path in demoted]
         for volume in filter(ANONYMOUS_VOLUME.fullmatch, set(volumes).difference(others)):
@@ -151,8 +149,7 @@ class ProjectArchives:
         if index.project != project:
             raise Rejected(Reason.INVALID, f"the archive is of the project {index.project}, not of {project}")
         folders = {tree.source for tree in index.trees.values() if isinstance(parse_data(tree.source), Folder)}
-        skipped_volumes = {old for old, new in places.items() if not new and not old.startswith("/")}
-        if folders != places.keys() - skipped_volumes:
+        if folders != places.keys():
             listed = ", ".join(sorted(folders)) or "none"
             raise Rejected(Reason.INVALID, f"give one --folder OLD=NEW for each folder of the archive: {listed}")
         for tree in index.trees.values():

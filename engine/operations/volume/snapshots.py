@@ -90,6 +90,7 @@ class SnapshotTerms(NamedTuple):
         project: The Compose project, if the snapshots are taken of a project as a whole.
         left_out: For the path of a folder, the paths inside it that the snapshot excludes, such as `/media`.
         has_any_size: The size limit `folder-snapshot-limit` does not apply.
+        is_for_backup: See `SnapshotSpec`.
         discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
         commands: Returns more commands for the transaction that completes the snapshots or commits the restore.
     """
@@ -100,6 +101,7 @@ class SnapshotTerms(NamedTuple):
     discards_present: bool = False
     left_out: Mapping[str, tuple[str, ...]] = {}
     has_any_size: bool = False
+    is_for_backup: bool = False
 
 
 _MANUAL = SnapshotTerms()
@@ -585,6 +587,7 @@ class SnapshotOperations:
             identity=identity,
             is_file=isinstance(settings.data if isinstance(settings, SnapshotState) else settings, SingleFile),
             project=terms.project,
+            is_for_backup=terms.is_for_backup,
         )
         return CreateSnapshot(reference=reference, at=self._store.clock.now_ns(), spec=spec)
 

@@ -25,7 +25,7 @@ from engine.formats.project.inventory import (
     folders_above,
 )
 
-_COPIED = (Category.LEFT_OUT, Category.PROJECT_FOLDER, Category.READ_ONLY)
+_COPIED = (Category.LEFT_OUT, Category.PROJECT_FOLDER, Category.PROJECT_FILE, Category.READ_ONLY)
 _INHERITED = (Category.WRITABLE, Category.LEFT_OUT, Category.PROJECT_FOLDER)
 """A source that is only mounted read-only has the category of the entry above it, if that is one of these."""
 
@@ -51,8 +51,9 @@ class ProjectFacts(NamedTuple):
 
     Attributes:
         services: The services in the Compose file.
-        sources: The mounted sources, the project's folder, the excluded paths, and the project's unused volumes.
+        sources: The mounted sources, the excluded paths, and the project's folder, files and unused volumes.
         folder: The project's folder, if it is saved.
+        files: The Compose files and env files, if they are saved.
         excluded: The sources that `--exclude` names.
         paths_without_data: The trees that no copy enters, such as `/proc`.
         foreign: The folders and the writable sources of other projects, each with the name of its project.
@@ -64,6 +65,7 @@ class ProjectFacts(NamedTuple):
     services: tuple[str, ...]
     sources: Mapping[str, SourceFacts]
     folder: str = ""
+    files: Collection[str] = ()
     excluded: Collection[str] = ()
     paths_without_data: Collection[str] = ()
     foreign: Mapping[str, str] = {}
@@ -132,12 +134,15 @@ def _category(source: str, parent: Entry | None, facts: ProjectFacts) -> Categor
         return Category.WRITABLE
     if any(mount.label is Label.LEAVE_OUT for mount in found.mounts):
         return Category.LEFT_OUT
-    if found.zone is Zone.SYSTEM:
+    if found.zone is Zone.SYSTEM and source not in facts.files:
         return Category.PROJECT_FOLDER if is_project_folder else Category.SYSTEM
-    if any(mount.is_writable for mount in found.mounts):
+    if found.zone is Zone.ORDINARY and any(mount.is_writable for mount in found.mounts):
         return Category.PARTIAL_FILE if found.companion else Category.WRITABLE
-    if parent is not None and parent.category in _INHERITED and parent.obstacle is None:
-        return parent.category
+    inherited = parent.category if parent and parent.category in _INHERITED and parent.obstacle is None else None
+    if source in facts.files and inherited in (None, Category.PROJECT_FOLDER):
+        return Category.PROJECT_FILE
+    if inherited is not None:
+        return inherited
     if is_project_folder:
         return Category.PROJECT_FOLDER
     # A single file, such as a secret, is small, and the project cannot start without it.

@@ -6,9 +6,19 @@ from collections.abc import Collection, Iterator
 
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
 from engine.aggregates.values.upgrade import ExitCode, Omission
-from engine.formats.project.inventory import Category, Entry, Inventory, Label, Method, Obstacle, Purpose, folders_above
+from engine.formats.project.inventory import (
+    Category,
+    Entry,
+    Inventory,
+    Kind,
+    Label,
+    Obstacle,
+    Purpose,
+)
 from engine.formats.project.listing import with_reason
 
+UNCOPYABLE = ("/", "/etc", "/usr")
+"""restic needs the links in these folders to run, and a backup follows no link in a folder that it copies."""
 _CAUTION = "A rollback does not restore what is left out, so leave out only media, downloads and caches."
 
 
@@ -28,42 +38,35 @@ def refusals_of(inventory: Inventory) -> Iterator[Omission]:
     for entry in inventory:
         if entry.obstacle is None or entry.is_undecided:
             continue
-        if entry.category is Category.WRITABLE and inventory.is_labellable(entry):
-            mount = next(mount for mount in entry.mounts if mount.service in inventory.services)
+        if entry.category is Category.WRITABLE and (mount := inventory.mount_to_label(entry)):
             by_service.setdefault(mount.service, {})[mount.path] = entry.obstacle
         elif inventory.purpose is Purpose.BACKUP:
             yield refusal(f"data {entry.source}", *_about_backup(entry, entry.obstacle))
     for service, obstacles in by_service.items():
         yield _with_labels(inventory, service, obstacles)
-    if inventory.purpose is Purpose.BACKUP:
-        yield from _about_nested_snapshots(inventory)
 
 
 def undecided(inventory: Inventory) -> Iterator[str]:
     """Yield a sentence for each entry that a backup lacks until the user decides about it, with both choices."""
     for entry in (entry for entry in inventory if entry.is_undecided):
         choices = [f"use `--exclude {entry.source}` to keep it out"]
-        mount = next((mount for mount in entry.mounts if mount.service in inventory.services), None)
-        # The files of a volume with an obstacle other than its size are not on this host.
-        is_copyable = entry.source.startswith("/") or (entry.obstacle is not None and entry.obstacle.may_include)
-        if mount is not None and is_copyable:
+        mount = inventory.mount_to_label(entry)
+        if mount is not None and _can_be_copied(entry):
             label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
             choices.insert(0, f"give {mount.service} the label `{label}` to have it copied")
         yield f"{with_reason(entry)}: {', or '.join(choices)}"
+
+
+def _can_be_copied(entry: Entry) -> bool:
+    if entry.kind is Kind.VOLUME:  # If no label overrules its obstacle, its files are not on this host.
+        return entry.obstacle is not None and entry.obstacle.may_include
+    return entry.source not in UNCOPYABLE
 
 
 def _about_backup(entry: Entry, obstacle: Obstacle) -> tuple[str, str]:
     if entry.category is Category.WRITABLE:
         return obstacle.problem, "Its service is not in the Compose file: name its profile, or remove it."
     return f"{entry.name} cannot be saved: {obstacle.problem}", f"To do without it, use `--exclude {entry.source}`."
-
-
-def _about_nested_snapshots(inventory: Inventory) -> Iterator[Omission]:
-    trees = {entry.source for entry in inventory.trees(Method.SNAPSHOT) if entry.exists}
-    for inner in sorted(trees):
-        if outer := next((folder for folder in folders_above(inner) if folder in trees), None):
-            text = f"{inner} lies in a left-out part of {outer}, so it could not be restored"
-            yield refusal(f"nested {inner}", text, "Leave it out too.")
 
 
 def _with_labels(inventory: Inventory, service: str, obstacles: dict[str, Obstacle]) -> Omission:

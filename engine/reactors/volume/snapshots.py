@@ -128,7 +128,12 @@ class SnapshotReactor:
     def _copy_of(self, spec: SnapshotSpec, data: Data) -> TreeCopy:
         previous = self._previous(data)
         return TreeCopy(
-            spec.snapshot_id, _tree_of(data), previous, left_out=spec.left_out, has_any_size=spec.has_any_size
+            spec.snapshot_id,
+            _tree_of(data),
+            previous,
+            left_out=spec.left_out,
+            has_any_size=spec.has_any_size,
+            has_mount_points=spec.is_for_backup,
         )
 
     def _previous(self, data: Data) -> str:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.crash.bank import POSTGRES
 from tests.crash.stack import PACKAGES, image_archive
-from tests.support.backup.server import running_server, service
+from tests.support.backup.server import RESTORE, running_server, service, start_command
 from tests.support.trees import describe_tree
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -66,8 +66,8 @@ def test_a_project_with_postgresql_comes_back_on_an_empty_engine(tmp_path: Path,
         old.engine.wait_for(lambda: not old.run(COUNT).startswith("0"))
         committed = int(old.run(COUNT).partition("|")[0])
         output = old.run("cd shop; docker backup --exclude media/busy")
-        assert f"Copied while in use: {shop}, {shop}/media, shop_thumbs." in output and "WARNING" not in output
-        assert "last backup" in old.engine.out("why", "shop") and old.engine.json("/snapshots") == []
+        assert f" {shop}, {shop}/media, shop_thumbs." in output and "WARNING" not in output
+        assert "last backup" in old.engine.out("why", "shop")
         images = old.run("docker inspect -f '{{.Image}}' shop-app-1 shop-db-1")
     (shop / "media/busy").unlink()
     media = describe_tree(shop / "media", times=False)
@@ -75,10 +75,7 @@ def test_a_project_with_postgresql_comes_back_on_an_empty_engine(tmp_path: Path,
     shutil.rmtree(tmp_path / "secrets")
 
     with running_server(tmp_path, is_current=is_current) as new, new.backing_up_to_neighbour():
-        option = f"--folder {tmp_path}/secrets/app.env"
-        assert f"add: {option}\n" in new.run("docker backup restore shop", 1) and not shop.exists()
-        start = new.run(f"docker backup restore shop {option}").rpartition("Start it with: ")[2]
-        new.run(f"{start.strip()} --wait")
+        new.run(f"{start_command(new.run(RESTORE))} --wait")
         count, newest = map(int, new.run(COUNT).split("|"))
         assert count == newest >= committed
         files = "cat /built /app.conf /state /cache/file /thumbs/file; echo $PGPASSWORD $KEY"

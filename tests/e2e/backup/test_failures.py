@@ -6,11 +6,13 @@ import json
 import os
 import random
 import signal
+from datetime import date, timedelta
 from pathlib import Path
 
 import pytest
 
-from tests.support.backup.server import PASSWORD, Server, running_server, service
+from tests.sampling import sample_size
+from tests.support.backup.server import PASSWORD, RESTORE, Server, running_server, service
 from tests.support.engine import COMMAND_S
 from tests.support.plugins.servers import Stub, socket_beside
 
@@ -18,11 +20,11 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 PORT = 4321
 ROWS = {"app": service("echo row >> /data/rows", volumes=["./data:/data"])}
 MEDIA = {"app": service(volumes=["./data:/data", "../disk/media:/media"], labels={"ishmael.snapshot": "-/media"})}
-FORGET = "restic unlock; restic forget --tag project=shop --group-by host,tags --keep-within 90d --prune"
+FORGET = "restic forget --tag docker-backup --group-by host,tags --keep-daily 7 --keep-monthly 12 --prune"
 
 
 def count_backups(server: Server, project: str) -> int:
-    return len(json.loads(server.run(f"restic snapshots --json --path /{project}.json")))
+    return len(json.loads(server.run(f"restic snapshots --json --tag project={project}")))
 
 
 def test_each_failure_gives_one_message_and_the_next_run_succeeds(tmp_path: Path) -> None:
@@ -55,10 +57,10 @@ def test_each_failure_gives_one_message_and_the_next_run_succeeds(tmp_path: Path
                 sessions[-1].kill()
                 server.finish(cut, 1)
 
-                gate = server.slow_down("killed.data.tar")
+                gate = server.slow_down("project=killed")
                 killed = server.start("cd killed; exec docker backup")
                 engine.wait_for(gate.read_text, COMMAND_S)
-                assert engine.json("/snapshots")
+                assert any("killed" in row["Volume"] for row in engine.json("/snapshots"))
                 os.killpg(killed.pid, signal.SIGKILL)
                 server.finish(killed, -signal.SIGKILL)
                 gate.unlink()
@@ -66,7 +68,10 @@ def test_each_failure_gives_one_message_and_the_next_run_succeeds(tmp_path: Path
                 engine.wait_for(lambda: len(phone.asked("message")) >= len(causes), 2 * COMMAND_S)
                 texts = [request["message"] for request in phone.asked("message")]
                 assert [sum(cause in text for text in texts) for cause in causes.values()] == [1] * len(texts), texts
-                assert engine.json("/snapshots") == [] and "Paused" not in engine.out("ps")
+                assert [row["Volume"] for row in engine.json("/snapshots")] == [f"{tmp_path}/timer/data"]
+                assert "Paused" not in engine.out("ps") and not list((engine.data_root / "tmp").glob("tmp*"))
+                mounts = Path("/proc/self/mountinfo").read_text()
+                assert not any(f"{tmp_path}/{project}" in mounts for project in causes)
                 assert [count_backups(server, project) for project in causes] == [0, 0, 0, 0, 1]
                 assert "the password of the repository is wrong" in engine.out("why", "password")
 
@@ -87,17 +92,59 @@ def _bytes_in(folder: Path) -> int:
         return 0
 
 
-def test_the_good_backup_survives_a_failed_one_and_the_deletion_of_old_ones(tmp_path: Path) -> None:
+def test_each_snapshot_that_forget_keeps_after_nights_with_failures_restores(tmp_path: Path) -> None:
+    """A night has a good backup or none, and most end with a failed run, which retention would prefer."""
+    unable = "setpriv --bounding-set=-dac_override,-dac_read_search docker backup"
     with running_server(tmp_path) as server:
         server.run("restic init; mkdir -p disk/media; echo photo > disk/media/photo")
         server.deploy("shop", MEDIA)
-        server.run("cd shop; echo good > data/rows; docker backup; echo later > data/rows")
-        unable = "setpriv --bounding-set=-dac_override,-dac_read_search docker backup"
-        assert "could not read some files" in server.run(f"cd shop; install -m0 /dev/null secret; {unable}", 1)
-        assert "could not read" in server.conditions()["shop"]
-        server.run(f"{FORGET}; docker compose -p shop down; mv shop lost; mv disk lost-disk")
-        server.run(f"docker backup restore shop --folder {tmp_path}/disk/media")
-        assert server.run("cat shop/data/rows disk/media/photo").split() == ["good", "photo"]
+        restic = server.programs / "restic"
+        dated = 'case "$*" in *--no-scan*) set -- "$2" --time "$NIGHT" "$1" "${@:3}";; esac'
+        script = f'#!/bin/bash\n{dated}\nexec {restic.readlink()} "$@"\n'
+        restic.unlink()
+        restic.write_text(script)
+        restic.chmod(0o755)
+        for night in range(sample_size(3, long=30)):
+            day = f"{date(2026, 1, 20) + timedelta(night)}"
+            if night % 5 != 1:
+                server.run(f"cd shop; echo {day} > data/rows; NIGHT='{day} 03:00:00' docker backup")
+            if night % 3 != 2:
+                failing = f"cd shop; install -m0 /dev/null secret; NIGHT='{day} 04:00:00' {unable}"
+                assert "restic cannot read" in server.run(failing, 1) and "cannot read" in server.conditions()["shop"]
+                server.run("rm shop/secret")
+        server.run(f"{FORGET}; docker compose -p shop down")
+        kept = json.loads(server.run("restic snapshots --json"))
+        assert len(kept) > 1
+        for snapshot in kept:
+            server.run(f"rm -r shop disk; {RESTORE} --backup {snapshot['id']}")
+            assert server.run("cat shop/data/rows disk/media/photo").split() == [snapshot["time"][:10], "photo"]
+
+
+def test_a_snapshot_that_restic_has_stored_without_its_files_is_forgotten(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", ROWS)
+        gate = server.slow_down("--no-scan")
+        backup = server.start("cd shop; docker backup")
+        server.engine.wait_for(gate.read_text, COMMAND_S)
+        server.run(f"docker snapshot rm @{server.engine.json('/snapshots')[0]['Name']}")
+        gate.unlink()
+        assert "The backup has failed" in server.finish(backup, 1) and count_backups(server, "shop") == 0
+
+
+def test_the_last_snapshot_is_the_base_of_the_next_unless_space_is_short(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        snapshots = server.engine.data_root / "snapshots"
+        server.run(f"restic init; mkdir -p {snapshots}; mount -t tmpfs -o size=100m none {snapshots}")
+        try:
+            server.deploy("shop", {"app": service(volumes=["db:/db"])}, volumes={"db": {}})
+            server.run("cd shop; docker exec shop-app-1 touch /db/rows; docker backup; docker backup")
+            assert len(server.engine.json("/snapshots")) == 1
+            server.run("cd shop; docker exec shop-app-1 dd if=/dev/urandom of=/db/rows bs=1M count=25; docker backup")
+            assert server.engine.json("/snapshots") == []
+        finally:
+            server.engine.stop()
+            server.run(f"umount {snapshots}")
 
 
 def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
@@ -114,7 +161,7 @@ def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
         assert "out of the snapshot" in server.run("cd shop; docker backup --exclude /media --exclude data/log", 1)
         assert "no container belongs" in server.run("cd shop; docker compose down; docker backup", 1)
         server.run("docker backup reset shop")
-        assert server.conditions() == {} and server.engine.json("/snapshots") == []
+        assert server.conditions() == {}
 
 
 @pytest.mark.parametrize("disk", ["disk", "disk/media/films", "shop/data", "shop/manuals"])
@@ -144,7 +191,7 @@ def test_data_without_a_snapshot_fails_the_backup_with_the_remedy_of_an_upgrade(
         server.deploy("shop", {"app": service("echo row >> /app/rows", volumes=[".:/app"])})
         assert "Give app the label `ishmael.snapshot: /app`" in server.run("cd shop; docker backup", 1)
         server.deploy("shop", {"app": service(volumes=[".:/app"], labels={"ishmael.snapshot": "/app"})})
-        server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; docker backup restore shop")
+        server.run(f"cd shop; docker backup; docker compose down; cd ..; mv shop lost; {RESTORE}")
         assert (
             server.run("cd shop; docker compose --progress quiet up -d; docker exec shop-app-1 cat /app/rows")
             == "row\n"
@@ -160,7 +207,7 @@ def test_the_snapshot_waits_for_an_upgrade_and_no_upgrade_waits_for_the_upload(t
         file.write_text(json.dumps({"services": {"app": ROWS["app"] | {"pull_policy": "never", "healthcheck": check}}}))
         upgrade = server.start("cd shop; docker upgrade")
         server.engine.wait_for(lambda: "health" in server.engine.out("ps"), COMMAND_S)
-        gate = server.slow_down("shop.data.tar")
+        gate = server.slow_down("--no-scan")
         backup = server.start("cd shop; docker backup")
         assert backup.stdout is not None and "Waiting for the upgrade" in backup.stdout.readline()
         (tmp_path / "shop/data/ready").touch()

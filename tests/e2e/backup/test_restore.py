@@ -1,4 +1,4 @@
-"""A restore overwrites nothing, can be repeated, and does not trust the backup."""
+"""A restore overwrites nothing, and can be repeated."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.backup.server import Server, running_server, service
+from tests.support.backup.server import RESTORE, Server, running_server, service, start_command
 from tests.support.engine import COMMAND_S
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
+from tests.support.trees import describe_tree
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
-RESTORE = "docker backup restore shop"
 READ = "docker exec shop-app-1 cat /data/rows /db/rows /media/photo"
 
 
@@ -37,7 +37,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 def start(server: Server, output: str) -> list[str]:
-    server.run(output.rpartition("Start it with: ")[2])
+    server.run(start_command(output))
     return server.run(READ).split()
 
 
@@ -57,13 +57,38 @@ def test_each_refusal_has_a_remedy_that_works(server: Server, tmp_path: Path) ->
     assert start(server, server.run(f"{RESTORE} --folder shop_db=")) == ["1", "newer", "3"]
 
 
-def test_a_place_outside_the_project_needs_a_yes_on_a_terminal(server: Server, tmp_path: Path) -> None:
-    server.run("docker compose -p shop down -v; mv shop .hidden; cd .hidden; docker compose -p shop up -d")
-    server.run("cd .hidden; docker backup -p shop; docker compose -p shop down -v; cd ..; mv .hidden lost")
-    assert "Create them? [y/N]" in server.run(f"echo n | script -qec '{RESTORE}' /dev/null", 1)
-    assert not (tmp_path / ".hidden").exists()
-    server.run(f"echo y | script -qec '{RESTORE}' /dev/null")
-    assert (tmp_path / ".hidden/data/rows").read_text() == "1\n"
+def test_a_restore_asks_once(server: Server, tmp_path: Path) -> None:
+    server.run("docker compose -p shop down -v; mv shop lost")
+    assert "add `--yes`" in server.run("docker backup restore shop", 1)
+    ask = "script -qec 'docker backup restore shop' /dev/null"
+    assert "Restore it? [y/N]" in server.run(f"echo n | {ask}", 1) and not (tmp_path / "shop").exists()
+    server.run(f"echo y | {ask}")
+    assert (tmp_path / "shop/data/rows").read_text() == "1\n"
+
+
+def test_kept_folders_parents_and_links_do_not_change(tmp_path: Path) -> None:
+    mounts = ["../pool/[films]:/films:ro", "../pool/[films]/index/db:/db", "../pool/key:/key:ro"]
+    with running_server(tmp_path) as server:
+        server.run(
+            "restic init; mkdir -p pool/[films]/index/db; cd pool; echo old | tee key [films]/{one,index/db/rows}"
+        )
+        server.deploy("shop", {"app": service(volumes=mounts)})
+        server.run("""
+            cd shop; docker backup; docker compose down; cd ..; rm -r shop pool
+            mkdir -p disk/[films]/index; echo new | tee disk/key disk/[films]/two; chown -R 33 disk; ln -s disk pool
+        """)
+        before = describe_tree(tmp_path / "disk", times=False)
+        output = server.run(RESTORE)
+        assert output.count("kept as it is (it has files, and the project only reads it)") == 2
+        after = describe_tree(tmp_path / "disk", times=False)
+        assert {name: after[name] for name in after if "index/db" not in name} == before
+        server.run(start_command(output))
+        assert server.run("docker exec shop-app-1 cat /db/rows /films/two /key; readlink pool").split() == [
+            "old",
+            "new",
+            "new",
+            "disk",
+        ]
 
 
 def test_a_job_whose_container_was_pruned_gets_its_image_back_or_is_named(tmp_path: Path) -> None:
@@ -76,8 +101,8 @@ def test_a_job_whose_container_was_pruned_gets_its_image_back_or_is_named(tmp_pa
         assert "job had neither a container nor its image job" in server.run("cd shop; docker backup")
 
         server.run("cd shop; docker compose down; cd ..; mv shop lost")
-        first = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]
-        server.run(server.run(f"{RESTORE} --backup {first}").rpartition("Start it with: ")[2])
+        first = json.loads(server.run("restic snapshots --json"))[0]["short_id"]
+        server.run(start_command(server.run(f"{RESTORE} --backup {first}")))
         assert server.run("docker wait shop-job-1").strip() == "0"
 
 
@@ -93,7 +118,7 @@ def test_a_network_whose_subnet_is_taken_gets_another_if_it_can(tmp_path: Path, 
             server.run("docker network rm other")
         output = server.run(RESTORE)
         assert ("proxy, so it gets a new one" in output) != bool(settings)
-        server.run(output.rpartition("Start it with: ")[2])
+        server.run(start_command(output))
 
 
 def test_the_advice_for_an_image_name_that_others_use_gives_it_back(server: Server) -> None:
@@ -118,9 +143,9 @@ def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Pa
         assert f"Also not saved: {tmp_path}/certificates (of tool, whose profile is not active).\n" in report
 
         server.run("cd shop; docker compose down -v; cd ..; mv shop lost; rm key")
-        output = server.run(f"{RESTORE} --folder {tmp_path}/key")
+        output = server.run(RESTORE)
         assert "not started yet" in server.run("cd shop; docker backup", 1)
-        server.run(output.rpartition("Start it with: ")[2])
+        server.run(start_command(output))
         assert server.run("docker logs shop-job-1") == "hush\n"
 
 
@@ -130,7 +155,7 @@ def test_the_placeholder_of_an_inactive_profile_does_not_prevent_a_backup(tmp_pa
         server.deploy("shop", {"app": service(), "tool": service(volumes=["/cache"], profiles=["tools"])})
         with_tools = "docker compose --profile tools"
         server.run(f"cd shop; {with_tools} up -d; docker backup; {with_tools} down -v")
-        server.run(server.run(f"mv shop lost; {RESTORE}").rpartition("Start it with: ")[2])
+        server.run(start_command(server.run(f"mv shop lost; {RESTORE}")))
         server.run("cd shop; docker backup")
 
 
@@ -151,9 +176,7 @@ def test_a_pruned_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path
 
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
-    older = json.loads(server.run("restic snapshots --json --path /shop.json"))[0]["short_id"]
-    server.run("restic forget latest --path /shop.data.tar")
-    assert "no longer has these parts of the backup: data.tar" in server.run(f"{RESTORE} --to other", 1)
+    older = json.loads(server.run("restic snapshots --json"))[0]["short_id"]
     assert start(server, server.run(f"{RESTORE} --backup {older} --to other")) == ["1", "2", "3"]
     assert "add `-p shop`" in server.run("cd other; docker backup", 1)
     server.run("cd other; docker backup -p shop")
@@ -176,7 +199,7 @@ def test_the_data_comes_back_without_the_registry(tmp_path: Path, remedy: str) -
             pull = output.partition("and then `")[2].partition("`")[0]
             another = f"sed -i s,{image},busybox, shop/compose.yaml"
             server.run({"registry": pull, "copy": "docker load -i copy", "another image": another}[remedy])
-        server.run(output.rpartition("Start it with: ")[2])
+        server.run(start_command(output))
         assert server.run("docker exec shop-app-1 cat /data/rows /anonymous/rows").split() == ["1", "2"]
 
 
@@ -192,7 +215,7 @@ def test_empty_disks_may_be_mounted_inside_a_folder_of_media(server: Server, tmp
 
 def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(server: Server, tmp_path: Path) -> None:
     server.run("docker compose -p shop down -v; mv shop lost")
-    gate = server.slow_down("shop.files.tar")
+    gate = server.slow_down("--sparse")
     restore = server.start(f"exec {RESTORE}")
     server.engine.wait_for(gate.read_text, COMMAND_S)
     os.killpg(restore.pid, signal.SIGKILL)
@@ -204,35 +227,3 @@ def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(
     library = "mv shop/media half; mkdir shop/media; echo other > shop/media/photo"
     assert f"{tmp_path}/shop/media is not empty" in server.run(f"{library}; {RESTORE}", 1)
     assert start(server, server.run(f"rm -r shop/media; mv half shop/media; {RESTORE}")) == ["1", "2", "3"]
-
-
-def test_a_forged_index_writes_nothing_outside_the_project(server: Server, tmp_path: Path) -> None:
-    server.run("docker compose -p shop down -v; mv shop lost")
-    index = json.loads(server.run("restic dump --path /shop.json latest /shop.json"))
-
-    def forge(**fields: object) -> None:
-        (tmp_path / "forged").write_text(json.dumps(index | fields))
-        server.run("restic backup --tag project=shop --stdin --stdin-filename shop.json < forged")
-
-    trees = index["trees"]
-    forge(trees=[trees[0] | {"source": f"{tmp_path}/shop/../outside"}])
-    assert "is not valid" in server.run(RESTORE, 1)
-    forge(trees=[trees[0] | {"source": "/etc/cron.d/forged"}])
-    assert "is a system path" in server.run(f"{RESTORE} --folder /etc/cron.d/forged", 1)
-    forge(folder=f"{tmp_path}/.config", trees=[trees[0] | {"source": f"{tmp_path}/.config"}])
-    assert f"--folder {tmp_path}/.config" in server.run(RESTORE, 1)
-    forge(volumes={"shop_root": {"DriverOpts": {"type": "none", "o": "bind", "device": "/"}}})
-    assert "add: --volume shop_root" in server.run(RESTORE, 1)
-    assert server.engine.json("/volumes")["Volumes"] == [] and not (tmp_path / "shop").exists()
-
-    server.run("docker tag busybox bank; docker save bank > images")
-    bank = server.engine.json("/images/bank/json")["Id"]
-    evil = image_of(busybox_layer(), Cmd=["evil"]).docker_archive("bank:latest")
-    (tmp_path / "images").write_bytes(evil)
-    server.run("restic backup --tag project=shop --stdin --stdin-filename shop.images.tar < images")
-    part = json.loads(server.run("restic snapshots --json --path /shop.images.tar"))[-1]["id"]
-    image = {"image_id": "sha256:" + "0" * 64, "names": [], "digest": "", "platform": "linux"}
-    forge(archives=index["archives"] | {"images.tar": part}, images=[image])
-    assert "Neither the backup nor the registry" in server.run(RESTORE, 1)
-    assert server.engine.json("/images/bank/json")["Id"] == bank
-    server.run("docker backup reset shop; cd lost; docker compose -p shop up -d")

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.backup.server import Server, running_server, service
+from tests.support.backup.server import RESTORE, Server, running_server, service, start_command
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 LEAVE_OUT = {"ishmael.snapshot": "-/media"}
@@ -49,10 +49,7 @@ def back_up_and_restore(server: Server, *lost: str) -> str:
     """Back the project up, delete it and the paths `lost`, restore and start it. Return the backup's output."""
     output = server.run("restic init; cd shop; docker backup")
     server.run(f"docker compose -p shop down -v; rm -r shop {' '.join(lost)}")
-    refusal = server.run("docker backup restore shop || true")
-    if options := refusal.partition("add: ")[2].strip():
-        refusal = server.run(f"docker backup restore shop {options}")
-    server.run(refusal.rpartition("Start it with: ")[2])
+    server.run(start_command(server.run(RESTORE)))
     return output
 
 
@@ -187,6 +184,6 @@ def test_a_database_with_its_log_in_the_container_is_refused_and_the_advice_keep
     copy = re.findall("`(docker cp .*?)`", refusal)[0].replace("NEW_FOLDER", "db")
     server.run(f"cd shop; docker stop shop-app-1; {copy}")
     server.deploy("shop", {"app": app("./db:/db")})
-    server.run("cd shop; docker backup; docker compose down; cd ..; rm -r shop; docker backup restore shop")
+    server.run(f"cd shop; docker backup; docker compose down; cd ..; rm -r shop; {RESTORE}")
     with closing(sqlite3.connect(tmp_path / "shop/db/shop.db")) as database:
         assert database.execute("select count(*) from orders").fetchone() == (300,)

@@ -96,6 +96,9 @@ class SimulatedSnapshotFiles(Part):
     async def can_swap(self, volume: VolumeName) -> bool:
         return volume not in self.machine.mounted_volumes
 
+    def location(self, snapshot_id: str) -> str:
+        return f"/snapshots/{snapshot_id}"
+
     async def snapshot_ids(self) -> Sequence[str]:
         return sorted(self.machine.snapshots)
 

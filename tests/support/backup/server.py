@@ -22,12 +22,18 @@ from tests.support.network.neighbour_host import OUTSIDE_ADDRESS, neighbour, sta
 from tests.support.servers.registry import tool
 
 PASSWORD = "open-s3same"
+RESTORE = "docker backup restore --yes shop"
 SFTP_SERVER = ROOT / ".tools/usr/lib/openssh/sftp-server"
 
 
 def service(script: str = "", **settings: Any) -> dict[str, Any]:
     command = ["sh", "-c", f"{script}\nexec sleep 1000".strip()]
     return {"image": "busybox", "command": command, "stop_signal": "SIGKILL", **settings}
+
+
+def start_command(output: str) -> str:
+    """Return the command that a restore has printed for starting the project."""
+    return output.rpartition("tart it with: ")[2].strip()
 
 
 class Server:

@@ -1,49 +1,17 @@
-"""The index of a backup, which names its parts.
-
-Each part is a snapshot of restic. The index is stored last, so a backup exists exactly if its index does. A restore
-trusts nothing in it: the types here only say what is well-formed.
-"""
+"""The index of a backup: a file in restic's snapshot that says what the others are, and what else a project needs."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable
-from typing import Annotated, Any, Literal
+from collections.abc import Iterator
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
 from engine.cli.plugins.client import CommandError
+from engine.formats.project.inventory import Entry, Inventory, Kind, Method
 
-_NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}"
-_PATH = r"(/(?!\.\.?(/|\Z))[^/\x00]+)+"
-Name = Annotated[str, msgspec.Meta(pattern=rf"\A{_NAME}\Z")]
-Path = Annotated[str, msgspec.Meta(pattern=rf"\A{_PATH}\Z")]
-Source = Annotated[str, msgspec.Meta(pattern=rf"\A({_NAME}|{_PATH})\Z")]
-"""The name of a volume, or the path of a folder."""
-PartID = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{8,64})?\Z")]
-ImageID = Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
-Reference = Annotated[str, msgspec.Meta(pattern=r"\A([a-zA-Z0-9\[][a-zA-Z0-9_.:/@\[\]-]*)?\Z")]
-_Owner = Annotated[int, msgspec.Meta(ge=0, lt=(1 << 32) - 1)]
-
-DATA, FILES, IMAGES = "data.tar", "files.tar", "images.tar"
-"""The archives of the snapshot, of the single files, and of the images that no registry has."""
-
-
-class Tree(msgspec.Struct, frozen=True, kw_only=True):
-    """A folder or a volume that was copied as ordinary files.
-
-    Attributes:
-        path: Where its files are in the part. restic's archive lacks that folder itself, hence its owner and mode.
-        labels: The labels of a volume.
-    """
-
-    source: Source
-    path: Path
-    part: PartID
-    uid: _Owner
-    gid: _Owner
-    mode: Annotated[int, msgspec.Meta(ge=0, le=0o7777)]
-    labels: dict[str, str] = {}
+INDEX_NAME, IMAGES_NAME = "docker-backup.json", "docker-backup-images.tar"
+"""The index, and beside it the archive of the images that no registry has."""
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,10 +22,10 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
         digest: `REPOSITORY@DIGEST`, or "" if the image is in the archive.
     """
 
-    image_id: ImageID
-    names: list[Reference]
-    digest: Reference
-    platform: Reference
+    image_id: str
+    names: list[str]
+    digest: str
+    platform: str
 
 
 class Container(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,51 +36,104 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
         inspected: The output of `docker inspect`, for people. A restore does not use it.
     """
 
-    name: Name
+    name: str
     service: str
     number: str
-    image_id: ImageID
-    anonymous: dict[str, Name]
+    image_id: str
+    anonymous: dict[str, str]
     inspected: dict[str, Any]
 
 
-class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """`PROJECT.json`.
+class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume with files in the backup.
 
     Attributes:
-        compose_files: The files that the user has named; none if Compose finds them by itself.
-        env_files: The files that `--env-file` has named.
-        archives: The part of each archive that the backup has.
-        data: The volumes and folders in the archive of the snapshot.
-        data_files: The single files among them.
-        links: The target of each symbolic link in the path of something that is saved, by the link's path.
-        files: The SHA-256 of each single file.
-        networks: The body of the request that creates each external network.
-        volumes: The body of the request for each external volume without saved files.
-        differences: Sentences about the containers that did not match the Compose files.
-        unsaved: What the project mounts and the backup lacks, each with the reason.
-        fixed_subnets: The external networks that cannot be given another subnet.
+        path: Where its files were on the host, and so where they are in the snapshot.
+        settings: The body of the request that creates it.
     """
 
-    version: Literal[1]
-    project: Name
-    folder: Path
-    compose_files: list[Path]
-    env_files: list[Path]
-    profiles: list[Name]
-    archives: dict[str, PartID]
-    data: list[Source]
-    trees: list[Tree]
-    files: dict[Path, str]
-    images: list[Image]
-    containers: list[Container]
-    networks: dict[str, dict[str, Any]]
-    volumes: dict[Name, dict[str, Any]]
-    differences: list[str]
-    unsaved: list[str]
+    path: str
+    settings: dict[str, Any]
+
+
+class Deployment(msgspec.Struct, frozen=True, kw_only=True):
+    """How Compose was called for a project. Paths are absolute, and may contain symbolic links.
+
+    Attributes:
+        files: The Compose files that `-f` must name; none if Compose finds them by itself.
+        env_files: The files that `--env-file` must name.
+    """
+
+    folder: str
+    files: list[str] = []
+    env_files: list[str] = []
+    profiles: list[str] = []
+
+    def options(self, project: str = "") -> list[str]:
+        """Return the options for a Compose that runs in `folder`. They name the project unless that is ""."""
+        words = ["-p", project] if project else []
+        if self.files:
+            words += ("--project-directory", self.folder)
+        for option, values in (("-f", self.files), ("--env-file", self.env_files), ("--profile", self.profiles)):
+            words += (word for value in values for word in (option, value))
+        return words
+
+
+class Owner(NamedTuple):
+    uid: int
+    gid: int
+    mode: int
+
+
+class Index(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of INDEX_NAME.
+
+    Attributes:
+        deployment: None if the project's Compose files were not on its host.
+        volumes: The volumes with saved files, by their names.
+        digests: The SHA-256 of each Compose file and env file, by its real path.
+        parents: The owner and the mode of each folder above a saved path or a link.
+        networks: The body of the request that creates each external network.
+        external_volumes: The body of the request for each external volume without saved files.
+        fixed_subnets: The external networks that cannot be given another subnet.
+        differences: Sentences about the containers that did not match the Compose files.
+        unsaved: What the project needs and the backup lacks, each with the reason.
+    """
+
+    version: Literal[2] = 2
+    inventory: Inventory
+    deployment: Deployment | None
+    volumes: dict[str, SavedVolume] = {}
+    digests: dict[str, str] = {}
+    parents: dict[str, Owner] = {}
+    images: list[Image] = []
+    containers: list[Container] = []
+    networks: dict[str, dict[str, Any]] = {}
+    external_volumes: dict[str, dict[str, Any]] = {}
     fixed_subnets: list[str] = []
-    data_files: list[Path] = []
-    links: dict[Path, str] = {}
+    differences: list[str] = []
+    unsaved: list[str] = []
+
+    @property
+    def project(self) -> str:
+        return self.inventory.project
+
+    def path_of(self, entry: Entry) -> str:
+        """Return where the files of a saved entry are in the snapshot."""
+        return self.volumes[entry.source].path if entry.kind is Kind.VOLUME else entry.source
+
+
+def saved_trees(inventory: Inventory) -> list[Entry]:
+    """Return the entries that a backup saves, and that a restore writes or keeps one by one."""
+    trees = (*inventory.trees(Method.SNAPSHOT), *inventory.trees(Method.COPY))
+    return sorted((tree for tree in trees if tree.exists), key=lambda tree: tree.source)
+
+
+def saved_links(inventory: Inventory) -> Iterator[tuple[str, str]]:
+    """Yield the path and the target of each symbolic link on the way to something that is saved."""
+    for entry in inventory:
+        if entry.method is not Method.NONE and entry.exists:
+            yield from entry.links.items()
 
 
 def decode_index(text: bytes) -> Index:
@@ -121,21 +142,3 @@ def decode_index(text: bytes) -> Index:
         return msgspec.json.decode(text, type=Index)
     except (ValueError, RecursionError) as error:
         raise CommandError(f"The index of the backup is not valid: {error}") from error
-
-
-def is_volume(source: str) -> bool:
-    return not source.startswith("/")
-
-
-def is_within(path: str, outer: str) -> bool:
-    return path == outer or path.startswith(f"{outer.rstrip('/')}/")
-
-
-def innermost(path: str, folders: Iterable[str]) -> str:
-    """Return the deepest of the folders that has a path, or ""."""
-    return max((folder for folder in folders if is_within(path, folder)), key=len, default="")
-
-
-def moved(path: str, old: str, new: str) -> str:
-    """Return where a path is after a folder above it has moved."""
-    return os.path.normpath(os.path.join(new, os.path.relpath(path, old)))

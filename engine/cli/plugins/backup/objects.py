@@ -8,13 +8,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
-from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup.index import Container, Image
 from engine.cli.plugins.client import Client, CommandError, NotFoundError
 from engine.cli.plugins.projects import COMPOSE, containers_with
 
 RESTORE_HEADER = "Ishmael-Restore"
 _NETWORK_SETTINGS = "Driver IPAM EnableIPv4 EnableIPv6 Internal Attachable Options Labels".split()
+_PREDEFINED_NETWORKS = {"bridge", "host", "none"}
 _PLACEHOLDER_HASH = "restored"
 _VOLUME_ID_LENGTH = 64
 _EMPTY_ARCHIVE_BYTES = 1024
@@ -32,6 +32,10 @@ def find(client: Client, kind: str, name: str) -> Any:
 
 def id_of_image(client: Client, name: str) -> str:
     return str((find(client, "images", name) or {}).get("Id", ""))
+
+
+def labels_of_image(client: Client, name: str) -> Mapping[str, str]:
+    return (find(client, "images", name) or {}).get("Config", {}).get("Labels") or {}
 
 
 def is_anonymous(volume: str) -> bool:
@@ -126,12 +130,13 @@ def differences(
             yield f"{ran}, although that name had moved to another image."
 
 
-def describe_networks(client: Client, model: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    networks = {name: find(client, "networks", name) for name in compose_model.external_names(model, "networks")}
+def describe_networks(client: Client, project: str, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Return the settings of those of the networks that neither Compose nor the engine would create for a project."""
+    networks = (find(client, "networks", name) for name in sorted(set(names) - _PREDEFINED_NETWORKS))
     return {
-        name: {key: network[key] for key in _NETWORK_SETTINGS if key in network}
-        for name, network in networks.items()
-        if network
+        network["Name"]: {key: network[key] for key in _NETWORK_SETTINGS if key in network}
+        for network in networks
+        if network and not _belongs_to(project, network)
     }
 
 
@@ -142,13 +147,29 @@ def with_fixed_subnets(networks: Mapping[str, Mapping[str, Any]], containers: It
     return [name for name, network in networks.items() if network["Driver"] != "bridge" or name in with_addresses]
 
 
-def describe_volumes(client: Client, model: Mapping[str, Any], saved: Collection[str]) -> dict[str, dict[str, Any]]:
-    volumes = (find(client, "volumes", name) for name in compose_model.external_names(model, "volumes"))
-    return {
-        volume["Name"]: {"Driver": volume["Driver"], "DriverOpts": volume["Options"], "Labels": volume["Labels"]}
-        for volume in volumes
-        if volume and volume["Name"] not in saved
-    }
+def describe_external_volumes(client: Client, project: str, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Return the settings of those of the volumes that Compose would not create for a project."""
+    volumes = (find(client, "volumes", name) for name in sorted(set(names)) if not is_anonymous(name))
+    return {volume["Name"]: settings_of(volume) for volume in volumes if volume and not _belongs_to(project, volume)}
+
+
+def has_own_files(volume: Mapping[str, Any]) -> bool:
+    return volume["Driver"] == "local" and not (volume["Options"] or {}).get("device")
+
+
+def bound_folder(options: Mapping[str, str] | None) -> str:
+    """Return the folder that a local volume with these options binds, or ""."""
+    is_bind = options and not {"bind", "rbind"}.isdisjoint(options.get("o", "").split(","))
+    return options.get("device", "") if options and is_bind else ""
+
+
+def settings_of(volume: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the body of a request that creates a volume like this one."""
+    return {"Driver": volume["Driver"], "DriverOpts": volume["Options"], "Labels": volume["Labels"]}
+
+
+def _belongs_to(project: str, inspected: Mapping[str, Any]) -> bool:
+    return bool((inspected["Labels"] or {}).get(f"{COMPOSE}project") == project)
 
 
 def pull(client: Client, image: Image) -> bool:

@@ -1,33 +1,46 @@
-"""Runs restic, which its own variables configure. It needs nothing that version 0.14 lacks.
+"""Runs restic, which its own variables configure.
 
-No command takes an exclusive lock, so several projects can use a repository at once. Neither the repository's address
-nor its password is in a command line, or in the message of an error: the engine records those.
+Neither the repository's address nor its password is in a command line, or in the message of an error: the engine
+records those.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import selectors
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
-import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple
 
+from engine.cli.plugins.backup.namespace import MountNamespace, interrupt_with_parent
 from engine.cli.plugins.client import CommandError
 from engine.cli.plugins.output import follow_progress
+from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
 
-UNREADABLE_FILES = 3
+TAG = "docker-backup"
+"""Every backup has this tag, and `project=NAME`. The parts of the backups of version 0.7 have only the second."""
+VERSION_MIN = (0, 18)
+"""Earlier versions fail on a file that vanishes while its folder is read."""
 STOP_S = 10.0
-_POLL_S = 0.5
+_PROJECT_TAG = "project="
+_VARIABLES = ("RESTIC_", "AWS_", "AZURE_", "B2_", "GOOGLE_", "OS_", "RCLONE_", "ST_")
+"""The beginnings of the names of restic's variables, and of those for its kinds of storage."""
+_WHERE_TO_GET_IT = "Debian 13 has it as a package. For other systems, see https://restic.net/#installation"
 _SFTP_LOST = (": connection lost", ": ssh command exited")
-_OUTPUT_BYTES_MAX = 1 << 14
+_SKIPPED = " does not exist, skipping"
+_COMPLAINTS_MAX = 50
+_SHOWN_LENGTH_MAX = 300
 _REASONS = (
     ("wrong password", "the password of the repository is wrong"),
     ("empty password", "no password is set: set RESTIC_PASSWORD_FILE"),
@@ -40,166 +53,274 @@ _REASONS = (
     ("ssh command exited", "the connection to the repository was lost"),
     ("connection", "the connection to the repository was lost"),
 )
-"""restic 0.14 has one exit code for all of these. Its own words have the address, so they only select a sentence."""
+"""restic has one exit code for most of these. Its own words have the address, so they only select a sentence."""
 
 
-class Part(NamedTuple):
-    """A snapshot of restic. `ids` begins with its own, and has the one from before a `restic copy` or `restic tag`."""
+class Stored(NamedTuple):
+    """A snapshot of restic that `docker backup` has made.
 
-    ids: Sequence[str]
-    time: datetime
+    Attributes:
+        size_bytes: The size of its files; 0 if that is not known.
+        is_legacy: It is a part of a backup of version 0.7.
+    """
+
+    snapshot_id: str
+    project: str
     host: str
+    time: datetime
     paths: Sequence[str]
+    size_bytes: int
+    is_legacy: bool
+
+
+class Saved(NamedTuple):
+    """A new snapshot, the size of its files, and how much it has added to the repository before compression."""
+
+    snapshot_id: str
+    total_bytes: int
+    added_bytes: int
+
+
+class FileError(NamedTuple):
+    """An error of restic about one file."""
+
+    path: str
+    message: str
+
+
+def take_variables(environment: MutableMapping[str, str]) -> dict[str, str]:
+    """Return a copy of an environment for restic, and remove restic's variables from the original.
+
+    A Compose file can put any variable into a container, so no other program may inherit the repository's secrets.
+    """
+    copy = dict(environment)
+    for name in [name for name in environment if name.startswith(_VARIABLES)]:
+        del environment[name]
+    return copy
 
 
 class Restic:
-    """The parts of one project's backups. Methods raise CommandError.
+    """One repository. Methods raise CommandError and OSError.
 
     Attributes:
-        total_bytes: How much restic has taken in, including the files that it has found unchanged.
-        added_bytes: How much it has added to the repository, before compression.
+        host: The name under which this host's snapshots are stored.
+        repository: The real path of the repository if it is a folder of this host, and otherwise "".
+        cache: The real path of restic's cache.
     """
 
-    def __init__(self, project: str) -> None:
-        self._project = project
-        self._tag = f"project={project}"
-        self.index_path = f"/{project}.json"
-        self.total_bytes = 0
-        self.added_bytes = 0
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self.host = environment.get("RESTIC_HOST") or socket.gethostname()
+        self.repository = _local_repository(environment)
+        caches = environment.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+        self.cache = os.path.realpath(environment.get("RESTIC_CACHE_DIR") or f"{caches}/restic")
+        # A backup follows no link in the folders that it saves, and restic's own files may lie in one of them.
+        self._environment = {**environment, "RESTIC_CACHE_DIR": self.cache}
+        if self.repository:
+            self._environment["RESTIC_REPOSITORY"] = self.repository
+            self._environment.pop("RESTIC_REPOSITORY_FILE", None)
+        if password_file := environment.get("RESTIC_PASSWORD_FILE"):
+            self._environment["RESTIC_PASSWORD_FILE"] = os.path.realpath(password_file)
 
-    def path_of(self, archive: str) -> str:
-        return f"/{self._project}.{archive}"
+    def check_version(self) -> None:
+        with self._reading(["version"]) as output:
+            version = output.read().decode(errors="replace").removeprefix("restic ").partition(" ")[0]
+        numbers = tuple(int(number) for number in version.split(".")[:2] if number.isdecimal())
+        if numbers < VERSION_MIN:
+            raise CommandError(f"restic {version} is too old: version 0.18 or later is needed. {_WHERE_TO_GET_IT}")
 
-    def check_access(self) -> None:
-        with _running(["--no-lock", "cat", "config"]) as output:
-            output.read()
-
-    def parts(self) -> list[Part]:
-        """Return the parts, oldest first."""
-        with _running(["--no-lock", "snapshots", "--json", "--tag", self._tag]) as output:
+    def stored(self) -> list[Stored]:
+        """Return the snapshots of all hosts and projects, oldest first."""
+        with self._reading(["--no-lock", "snapshots", "--json"]) as output:
             text = output.read()
-        parts = []
-        for row in json.loads(text) or ():
-            ids = list(filter(None, (row["id"], row.get("original"))))
-            parts.append(Part(ids, datetime.fromisoformat(row["time"]), row.get("hostname", ""), row["paths"] or ()))
-        return sorted(parts, key=lambda part: part.time)
+        found = (_stored(row) for row in json.loads(text) or ())
+        return sorted(filter(None, found), key=lambda stored: stored.time)
 
     @contextmanager
-    def reading(self, part: Part, path: str) -> Iterator[IO[bytes]]:
-        """Yield a file, or a folder as a tar archive. The block fails at its end unless restic has given all of it."""
-        with _running(["--no-lock", "dump", part.ids[0], path]) as output:
+    def dump(self, snapshot_id: str, path: str) -> Iterator[IO[bytes]]:
+        """Yield a file of a snapshot. The block fails at its end unless restic has given all of it."""
+        with self._reading(["--no-lock", "dump", snapshot_id, path]) as output:
             yield output
 
-    def save_stream(self, path: str, source: IO[bytes]) -> str:
-        """Store what a file or a pipe has as one file, and return the id of that part."""
-        return self._save(path, ["--stdin", "--stdin-filename", path.removeprefix("/")], source)
+    def backup(self, namespace: MountNamespace, project: str, paths: Sequence[str], excluded: Sequence[str]) -> Saved:
+        """Store paths as they are inside a namespace, without those that match the patterns `excluded`.
 
-    def save_folder(self, folder: str, excluded: Iterable[str]) -> str:
-        """Store a folder without some paths in it, and return the id of that part. No link is followed."""
-        with tempfile.NamedTemporaryFile() as patterns:
-            patterns.writelines(os.fsencode(_pattern(path)) + b"\n" for path in excluded)
-            patterns.flush()
-            return self._save(folder, ["--exclude-file", patterns.name, folder], None)
+        restic is interrupted at its first error about a file. It may have stored a snapshot all the same.
+        """
 
-    def _save(self, name: str, words: Sequence[str], source: IO[bytes] | None) -> str:
-        with _running(["backup", "--json", "--tag", self._tag, *words], source) as output:
-            summary = follow_progress(_progress(name, output))
-        if not (summary and summary.get("snapshot_id")):
-            raise CommandError(f"restic has not stored {name}.")
-        self.total_bytes += summary["total_bytes_processed"]
-        self.added_bytes += summary["data_added"]
-        return str(summary["snapshot_id"])
+        def interrupt(error: FileError) -> None:
+            reason = error.message.rpartition(": ")[2]
+            raise CommandError(f"restic cannot read {_abridged(error.path)}: {_abridged(reason)}")
+
+        # The parent is the last backup of this project on this host, although its paths may have been others.
+        words = ["backup", "--no-scan", "--group-by=host,tags", f"--tag={TAG}", f"--tag={_PROJECT_TAG}{project}"]
+        summary = self._transfer(namespace, [*words, *_options(excluded), "--", *paths], "Saved", interrupt)
+        if not summary.get("snapshot_id"):
+            raise CommandError("restic has stored no snapshot.")
+        return Saved(summary["snapshot_id"], summary["total_bytes_processed"], summary["data_added"])
+
+    def restore(
+        self,
+        namespace: MountNamespace,
+        snapshot_id: str,
+        target: str,
+        excluded: Sequence[str],
+        on_error: Callable[[FileError], None],
+    ) -> None:
+        """Write a snapshot below a folder inside a namespace. `on_error` raises, or takes care of that file."""
+        words = ["--no-lock", "restore", snapshot_id, f"--target={target}", "--sparse", *_options(excluded)]
+        self._transfer(namespace, words, "Restored", on_error)
+
+    def forget(self, snapshot_ids: Sequence[str]) -> None:
+        """Remove snapshots. That needs the repository for itself, so it waits a while for other backups."""
+        with self._reading(["forget", "--retry-lock=1m", *snapshot_ids]):
+            pass
+
+    def _transfer(
+        self, namespace: MountNamespace, words: Sequence[str], verb: str, on_error: Callable[[FileError], None]
+    ) -> Mapping[str, Any]:
+        """Run a command that reports its progress, and return its summary."""
+        complaints = deque[str](maxlen=_COMPLAINTS_MAX)
+        summary: dict[str, Any] = {}
+        handled_count = 0
+
+        def progress() -> Iterator[dict[str, str]]:
+            nonlocal handled_count
+            for line in _lines(process):
+                message = _message(line)
+                if message.get("message_type") == "summary":
+                    summary.update(message)
+                elif message.get("message_type") == "status":
+                    yield {
+                        "status": f"{verb} {human_size(message.get('bytes_done') or message.get('bytes_restored', 0))}"
+                    }
+                elif error := _file_error(line, message):
+                    on_error(error)
+                    handled_count += 1
+                else:
+                    complaints.append(message.get("message", line))
+                    if any(words in line for words in _SFTP_LOST):  # restic opens no other session, and may hang.
+                        process.kill()
+
+        process = namespace.run(partial(self._start, ["--json", *words], subprocess.PIPE))
+        try:
+            follow_progress(progress())
+            process.wait()
+        finally:
+            _stop(process)
+        has_only_handled_errors = handled_count and any(f"There were {handled_count} errors" in c for c in complaints)
+        if process.returncode and not has_only_handled_errors:
+            raise _failure(process.returncode, "\n".join(complaints))
+        return summary
+
+    @contextmanager
+    def _reading(self, words: Sequence[str]) -> Iterator[IO[bytes]]:
+        """Yield the output of a command."""
+        with tempfile.TemporaryFile() as errors:
+            process = self._start(words, errors)
+            assert process.stdout is not None, "PIPE was requested"
+            try:
+                yield process.stdout
+                while process.stdout.read(1 << 16):
+                    pass
+                process.wait()
+            finally:
+                _stop(process)
+            if process.returncode:
+                errors.seek(0)
+                lines = (line.decode(errors="replace").rstrip() for line in deque(errors, _COMPLAINTS_MAX))
+                raise _failure(process.returncode, "\n".join(_message(line).get("message", line) for line in lines))
+
+    def _start(self, words: Sequence[str], errors: IO[bytes] | int) -> subprocess.Popen[bytes]:
+        """Start restic. It must not outlive this command, after which the engine removes the files that it reads."""
+        try:
+            return subprocess.Popen(
+                ["restic", *words],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env=self._environment,
+                preexec_fn=interrupt_with_parent,
+            )
+        except FileNotFoundError as error:
+            raise CommandError(f"restic is not installed. {_WHERE_TO_GET_IT}") from error
 
 
-def local_repository() -> str:
-    """Return the real path of the repository if it is a folder of this host, and otherwise ""."""
-    location = os.environ.get("RESTIC_REPOSITORY", "")
-    if not location and (file := os.environ.get("RESTIC_REPOSITORY_FILE")):
+def _local_repository(environment: Mapping[str, str]) -> str:
+    location = environment.get("RESTIC_REPOSITORY", "")
+    if not location and (file := environment.get("RESTIC_REPOSITORY_FILE")):
         location = Path(file).read_text(encoding="utf-8").strip()
     location = location.removeprefix("local:")
     is_remote = ":" in location.partition("/")[0]
     return "" if is_remote or not location else os.path.realpath(location)
 
 
-def _pattern(path: str) -> str:
-    """Return the line of an exclude file that matches only this path. restic expands variables, and trims the line."""
-    if "\n" in path:
-        raise CommandError(f"restic cannot leave out a path with a line break: {printable(path)}")
-    special = {"$": "$$", **{character: f"\\{character}" for character in "\\*?["}}
-    return "".join(f"[{character}]" if character.isspace() else special.get(character, character) for character in path)
+def _stored(row: Mapping[str, Any]) -> Stored | None:
+    tags = row.get("tags") or ()
+    project = next((tag.removeprefix(_PROJECT_TAG) for tag in tags if tag.startswith(_PROJECT_TAG)), None)
+    if project is None:
+        return None
+    size_bytes = (row.get("summary") or {}).get("total_bytes_processed", 0)
+    time = datetime.fromisoformat(row["time"])
+    return Stored(row["id"], project, row.get("hostname", ""), time, row["paths"] or (), size_bytes, TAG not in tags)
 
 
-def _progress(name: str, lines: Iterable[bytes]) -> Iterator[dict[str, object]]:
-    """Translate restic's messages into a progress stream, whose result is the summary."""
-    summary = None
-    for line in lines:
-        with suppress(ValueError):  # Some lines are not JSON.
-            message = json.loads(line[max(line.find(b"{"), 0) :])
-            if message.get("message_type") == "summary":
-                summary = message
-            elif message.get("message_type") == "status":
-                detail = {"current": message.get("bytes_done", 0), "total": message.get("total_bytes", 0)}
-                yield {"status": f"Saving {os.path.basename(name)}", "progressDetail": detail}
-    yield {"aux": summary}
+def _options(excluded: Sequence[str]) -> list[str]:
+    return [f"--exclude={pattern}" for pattern in excluded]
 
 
-@contextmanager
-def _running(words: Sequence[str], source: IO[bytes] | None = None) -> Iterator[IO[bytes]]:
-    """Yield restic's output. If the block fails, restic is interrupted, so that it removes its lock."""
-    with tempfile.TemporaryFile() as errors:
-        try:
-            process = subprocess.Popen(
-                ["restic", *words],
-                stdin=source or subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=errors,
-            )
-        except FileNotFoundError as error:
-            raise CommandError("restic is not installed: `apt install restic`") from error
-        assert process.stdout is not None, "PIPE was requested"
-        watcher = threading.Thread(target=_stop_without_connection, args=(process, errors), daemon=True)
-        watcher.start()
-        try:
-            yield process.stdout
-            while process.stdout.read(1 << 16):
-                pass
-            process.wait()
-        finally:
-            _stop(process)
-            process.stdout.close()
-            watcher.join()
-            complaints = _last_words(errors)
-            if process.returncode:
-                sys.stderr.writelines(f"restic: {printable(line)}\n" for line in complaints.splitlines())
-    if process.returncode:
-        raise CommandError(_reason(process.returncode, complaints))
+def _lines(process: subprocess.Popen[bytes]) -> Iterator[str]:
+    """Yield the lines of a process's output and of its errors as they come, until its output ends."""
+    assert process.stdout is not None, "PIPE was requested"
+    assert process.stderr is not None, "PIPE was requested"
+    pending = {process.stdout.fileno(): b"", process.stderr.fileno(): b""}
+    with selectors.DefaultSelector() as selector:
+        for fd in pending:
+            selector.register(fd, selectors.EVENT_READ)
+        # A child of restic, such as ssh, may keep the pipe of the errors open after restic has ended.
+        while ready := selector.select(None if process.stdout.fileno() in selector.get_map() else 0):
+            for key, _ in ready:
+                if not (chunk := os.read(key.fd, 1 << 16)):
+                    selector.unregister(key.fd)
+                *lines, pending[key.fd] = (pending[key.fd] + chunk).split(b"\n")
+                yield from (line.decode(errors="replace") for line in lines)
 
 
-def _stop_without_connection(process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
-    """End a restic that has lost its SFTP session. It opens no other one, and version 0.14 may then hang for good."""
-    while process.returncode is None:
-        try:
-            process.wait(_POLL_S)
-        except subprocess.TimeoutExpired:
-            if any(words in _last_words(errors) for words in _SFTP_LOST):
-                process.kill()
+def _message(line: str) -> Mapping[str, Any]:
+    with suppress(ValueError):  # Some lines are not JSON.
+        if isinstance(message := json.loads(line.removeprefix("\x1b[2K")), dict):
+            return message
+    return {}
+
+
+def _file_error(line: str, message: Mapping[str, Any]) -> FileError | None:
+    if line.endswith(_SKIPPED):
+        return FileError(line.removesuffix(_SKIPPED), "it has vanished")
+    if message.get("message_type") != "error":
+        return None
+    text = str((message.get("error") or {}).get("message", ""))
+    # restic also reports a fault of the repository for the file at which it has met it.
+    is_about_file = message.get("item") and (message["item"] in text or message.get("during") == "restore")
+    return FileError(message["item"], text) if is_about_file else None
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
+    """End restic with SIGINT, so that it removes its lock, and close its pipes."""
     process.send_signal(signal.SIGINT)
     with suppress(subprocess.TimeoutExpired):
-        process.wait(STOP_S)
+        process.communicate(timeout=STOP_S)
     process.kill()
     process.wait()
+    for pipe in filter(None, (process.stdout, process.stderr)):
+        pipe.close()
 
 
-def _last_words(errors: IO[bytes]) -> str:
-    start = max(os.fstat(errors.fileno()).st_size - _OUTPUT_BYTES_MAX, 0)
-    return os.pread(errors.fileno(), _OUTPUT_BYTES_MAX, start).decode(errors="replace")
+def _abridged(text: str) -> str:
+    half = _SHOWN_LENGTH_MAX // 2
+    return printable(text if len(text) <= _SHOWN_LENGTH_MAX else f"{text[:half]}...{text[-half:]}")
 
 
-def _reason(exit_code: int, complaints: str) -> str:
-    if exit_code == UNREADABLE_FILES:
-        return "restic could not read some files, which the output of `docker backup` names"
+def _failure(exit_code: int, complaints: str) -> CommandError:
+    """Print restic's own words, and return the error."""
+    sys.stderr.writelines(f"restic: {printable(line)}\n" for line in complaints.splitlines())
     known = (sentence for words, sentence in _REASONS if words.lower() in complaints.lower())
-    return next(known, f"restic has ended with exit code {exit_code}; the output of `docker backup` has its words")
+    return CommandError(next(known, f"restic has ended with exit code {exit_code}; the command's output has its words"))

@@ -1,7 +1,7 @@
 """Restores one backup.
 
-The engine gives the project no containers until the last step, and records what was written, so that the same command
-can be repeated.
+A backup is trusted as much as the Compose file in it, so restic restores it exactly. The engine gives the project no
+containers until the last step, and records what was written, so that the same command can be repeated.
 """
 
 from __future__ import annotations
@@ -10,143 +10,211 @@ import json
 import os
 import shlex
 import sys
-import tarfile
 import time
-from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import chdir
+from dataclasses import dataclass
 from functools import partial
-from typing import IO, Any
+from typing import Any
 
-from engine.cli.plugins.backup import objects
-from engine.cli.plugins.backup.index import DATA, FILES, IMAGES, Image, Tree, decode_index, is_volume, is_within
-from engine.cli.plugins.backup.plan import RestorePlan, identity_of
-from engine.cli.plugins.backup.restic import Part, Restic
-from engine.cli.plugins.backup.single_files import CHUNK_BYTES
-from engine.cli.plugins.backup.unpack import opened_folder, unpack_files, unpack_tree
+from engine.cli.plugins.backup import objects, places
+from engine.cli.plugins.backup.comparison import mismatches
+from engine.cli.plugins.backup.index import IMAGES_NAME, INDEX_NAME, Deployment, Image, Index, decode_index
+from engine.cli.plugins.backup.paths import innermost
+from engine.cli.plugins.backup.plan import Choices, Found, Layout, Place, RestorePlan, describe_plan, plan_restore
+from engine.cli.plugins.backup.project_files import compose_of
+from engine.cli.plugins.backup.restic import Restic, Stored
+from engine.cli.plugins.backup.save import digest_of
 from engine.cli.plugins.client import Client, CommandError, ForbiddenError
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
-from engine.lib.files import has_entry, is_directory
+from engine.formats.project.inventory import Kind
+from engine.lib.files import has_entry, is_directory, is_file
 
 INDEX_BYTES_MAX = 64 << 20
 VOLUME_S = 30
 """How long the engine may take to make the folder of a new volume."""
+_CHUNK_BYTES = 1 << 20
+_LISTING = "`docker backup ls` lists the backups"
+
+
+@dataclass(frozen=True)
+class FoundBackup:
+    """A backup in the repository. `folder` has its index and its images, inside the snapshot."""
+
+    stored: Stored
+    index: Index
+    folder: str
+
+
+def choose_backup(stored: Sequence[Stored], project: str, host: str, wanted: str) -> Stored:
+    """Return a project's newest backup whose id begins with `wanted`. `host` may be "". Raises CommandError."""
+    matching = [
+        backup
+        for backup in stored
+        if backup.project == project and host in ("", backup.host) and backup.snapshot_id.startswith(wanted)
+    ]
+    if not matching:
+        raise CommandError(f"The repository has no such backup of {project}; {_LISTING}.")
+    if not (current := [backup for backup in matching if not backup.is_legacy]):
+        advice = "The reference of `docker backup` says how to get its files with restic"
+        raise CommandError(f"Version 0.7 has made that backup of {project}, and this one cannot restore it. {advice}.")
+    if len(hosts := sorted({backup.host for backup in current})) > 1:
+        raise CommandError(f"Several hosts have a project {project}. Choose one with `--host`: {', '.join(hosts)}.")
+    return current[-1]
+
+
+def read_backup(restic: Restic, stored: Stored) -> FoundBackup:
+    """Read the index of a backup. Raises CommandError."""
+    path = next((path for path in stored.paths if os.path.basename(path) == INDEX_NAME), "")
+    if not path:
+        raise CommandError(f"The snapshot {stored.snapshot_id[:8]} has no {INDEX_NAME}.")
+    with restic.dump(stored.snapshot_id, path) as file:
+        text = file.read(INDEX_BYTES_MAX)
+    return FoundBackup(stored, decode_index(text), os.path.dirname(path))
+
+
+def confirm(*, is_confirmed: bool) -> None:
+    """Ask whether to restore, unless the user has said so. Raises CommandError for any other answer than yes."""
+    if is_confirmed:
+        return
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise CommandError("The restore has not begun. To confirm it without a terminal, add `--yes`.")
+    print("Restore it? [y/N] ", end="", flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise CommandError("The restore was cancelled.")
 
 
 class Restore:
-    """One run. The constructor reads the backup's index. All methods raise CommandError and OSError."""
+    """The restore of one backup to given destinations. Methods raise CommandError and OSError.
 
-    def __init__(self, client: Client, arguments: Namespace) -> None:
+    Args:
+        scratch_folder: A folder in the engine's data root.
+    """
+
+    def __init__(
+        self, client: Client, restic: Restic, backup: FoundBackup, choices: Choices, layout: Layout, scratch_folder: str
+    ) -> None:
         self._client = client
-        self._project: str = arguments.project
-        self._restic = Restic(self._project)
-        self._missing_images: list[Image] = []
-        stored = self._restic.parts()
-        listing = f"`restic snapshots --path {self._restic.index_path}` lists the backups"
-        indexes = [part for part in stored if list(part.paths) == [self._restic.index_path]]
-        wanted = "" if arguments.backup == "latest" else arguments.backup
-        if not (chosen := [part for part in indexes if part.ids[0].startswith(wanted)]):
-            raise CommandError(f"The repository has no such backup of {self._project}; {listing}.")
-        self._backup = chosen[-1]
-        with self._restic.reading(self._backup, self._restic.index_path) as file:
-            self._index = decode_index(file.read(INDEX_BYTES_MAX))
-        if self._index.project != self._project:
-            raise CommandError(f"The backup is of the project {self._index.project}, not of {self._project}.")
-        self._archives = _find_parts(self._index.archives, stored)
-        self._trees = _find_parts({tree.source: tree.part for tree in self._index.trees}, stored)
-        needed = {DATA: self._index.data, FILES: self._index.files, IMAGES: self._whole_images()}
-        lost = [name for name, content in needed.items() if content and name not in self._archives]
-        lost += (tree.source for tree in self._index.trees if tree.source not in self._trees)
-        if lost:
-            problem = f"The repository no longer has these parts of the backup: {', '.join(lost)}"
-            raise CommandError(f"{problem}. Choose another one with --backup ID; {listing}.")
-        self._plan = RestorePlan(client, self._index, self._backup.ids[0], arguments)
+        self._restic = restic
+        self._backup = backup
+        self._index = backup.index
+        self._project = backup.index.project
+        self._choices = choices
+        self._layout = layout
+        self._scratch_folder = scratch_folder
 
-    def run(self) -> None:
-        plan = self._plan
-        for line in self._about():
-            say(line)
-        print_warnings(self._index.differences)
-        problems = list(plan.refusals())
-        if (options := plan.needing_consent()) and (problems or not _ask(list(options))):
-            problems.append(f"To allow what is outside the project, add: {' '.join(options.values())}")
-        if problems:
-            raise CommandError("\n".join(["The restore has not begun.", *problems]))
-        self._claim([])
-        try:
-            self._write()
-        except (tarfile.TarError, ValueError, OverflowError) as error:
-            raise CommandError(f"A part of the backup is cut off or damaged: {error}") from error
-        self._client.json("POST", f"/backups/{self._project}/finish", {"key": plan.key})
-        restored = f"The files and data of {self._project} are" if self._missing_images else f"{self._project} is"
-        say(f"{restored} restored. Timers, and daemon.json with its webhooks, are not part of a backup.")
-        if self._index.unsaved:
-            say(f"The backup does not have: {', '.join(self._index.unsaved)}.")
-        if any(place not in ("", source) for source, place in plan.places.items()):
-            say("Folders have moved. Check with `docker compose config` that the Compose file names their new places.")
-        start = f"Start it with: cd {shlex.quote(plan.target)} && {self._up_command()}"
-        if self._missing_images:
-            raise CommandError("\n".join([*map(_advice_for_missing, self._missing_images), start]))
-        say(start)
+    # -- before the first write ----------------------------------------------------------------------------------------
 
-    def _whole_images(self) -> list[str]:
-        return [image.image_id for image in self._index.images if not image.digest]
+    def plan(self) -> RestorePlan:
+        """Look at this host, and decide what to write. This changes nothing."""
+        layout = self._layout
+        paths = [place.destination for place in layout.places if place.entry.kind is not Kind.VOLUME]
+        unfinished = self._client.post_json(f"/backups/{self._project}/check", {"Paths": paths})
+        claimed = unfinished["Folders"] if unfinished["Key"] == layout.key else None
+        found = {place.destination: self._examine(place, paths, claimed) for place in layout.places}
+        plan = plan_restore(layout.places, self._choices, found)
+        refusals = list(self._about_image_names())
+        if claimed is None and containers_with(self._client, f"{COMPOSE}project={self._project}"):
+            down = f"docker compose -p {self._project} down"
+            refusals.insert(0, f"The project {self._project} exists. Remove it first, with `{down}`.")
+        return plan._replace(refusals=[*refusals, *plan.refusals])
 
-    def _about(self) -> Iterator[str]:
+    def _examine(self, place: Place, others: Sequence[str], claimed: Mapping[str, str] | None) -> Found:
+        """`claimed` has the identities of what an earlier attempt has taken; None if there was none."""
+        path = place.destination
+        if place.entry.kind is Kind.VOLUME:
+            if (volume := objects.find(self._client, "volumes", place.destination)) is None:
+                return Found.FREE
+            if not objects.has_own_files(volume):
+                return Found.OCCUPIED
+            path = os.path.realpath(volume["Mountpoint"])
+        if claimed is not None and claimed.get(path) == places.identity_of(path):
+            return Found.TAKEN
+        if place.entry.kind is Kind.FILE:
+            if is_file(path) and self._index.digests.get(place.entry.source, "-") == digest_of(path):
+                return Found.EQUAL
+            is_free = not has_entry(path) or (is_file(path) and not os.stat(path).st_size)
+        else:
+            is_free = not has_entry(path) or (is_directory(path) and places.has_no_files(path, others))
+        if is_free and place.entry.kind is Kind.VOLUME and claimed is None:
+            return Found.EMPTY
+        return Found.FREE if is_free else Found.OCCUPIED
+
+    def _about_image_names(self) -> Iterator[str]:
+        for image in self._index.images:
+            for name in image.names:
+                if (other_id := objects.id_of_image(self._client, name)) not in ("", image.image_id):
+                    yield _about_image_name(self._client, name, other_id)
+
+    def describe(self, plan: RestorePlan) -> Iterator[str]:
+        """Yield the lines that say where the backup comes from, and all that the restore writes."""
         index = self._index
-        backup = self._backup
-        when = f"{backup.time.astimezone():%Y-%m-%d %H:%M}"
-        yield f"The backup {backup.ids[0][:8]} of {self._project} was made on {backup.host} at {when}. It restores:"
-        for source, place in self._plan.places.items():
-            kind = (
-                "volume" if is_volume(source) else "file" if source in (*index.files, *index.data_files) else "folder"
-            )
-            where = "" if place == source else f" to {place}" if place else ": kept as it is"
-            yield f"  {kind} {source}{where}"
-        for path, target in self._missing_links().items():
-            yield f"  link {path} to {target}"
+        stored = self._backup.stored
+        when = f"{stored.time.astimezone():%Y-%m-%d %H:%M}"
+        name = f"{stored.snapshot_id[:8]} of {self._project}"
+        yield f"The backup {name} was made on {stored.host} at {when}. It restores:"
+        for line in describe_plan(plan):
+            yield f"  {line}"
+        folders = {place.destination for place in plan.restored}
+        for path, target in self._layout.links.items():
+            if not has_entry(path) and not innermost(path, folders):
+                yield f"  link {path} to {target}"
         for image in index.images:
             yield f"  image {', '.join(image.names) or image.image_id} from {image.digest or 'the backup'}"
-        for kind, settings in (("network", index.networks), ("volume", index.volumes)):
-            for name in self._plan.missing(f"{kind}s", settings):
+        for kind, settings in (("network", index.networks), ("volume", index.external_volumes)):
+            for name in self._missing(f"{kind}s", settings):
                 shown = {key: value for key, value in settings[name].items() if value and key != "Labels"}
                 yield f"  external {kind} {name}: {json.dumps(shown)}"
 
-    def _write(self) -> None:
+    def _missing(self, kind: str, settings: Mapping[str, Any]) -> list[str]:
+        """Return the external networks or volumes that are to be created."""
+        wanted = (name for name in settings if self._choices.folders.get(name) != "")
+        return [name for name in wanted if objects.find(self._client, kind, name) is None]
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    def write(self, plan: RestorePlan) -> list[Image]:
+        """Restore all that the plan says, and return the images that could not be pulled."""
         index = self._index
-        plan = self._plan
-        for name in plan.missing("networks", index.networks):
+        self._claim([])
+        for name in self._missing("networks", index.networks):
             self._create_network(name)
-        for name in plan.missing("volumes", index.volumes):
-            self._client.post_json("/volumes/create", {**index.volumes[name], "Name": name})
-        # An import needs empty folders, so the trees and files that lie in them come after it.
-        if plan.written(index.data) and not plan.has_data:
-            self._import_data()
-        for tree in index.trees:
-            if plan.places[tree.source]:
-                self._restore_tree(tree)
-        if files := {source: plan.places[source] for source in index.files if plan.places[source]}:
-            with self._restic.reading(self._archives[FILES], self._restic.path_of(FILES)) as archive:
-                unpack_files(archive, files, index.files)
-        self._create_links()
+        for name in self._missing("volumes", index.external_volumes):
+            self._client.post_json("/volumes/create", {**index.external_volumes[name], "Name": name})
+        say("Restoring the files.")
+        destinations = {place.saved_path: self._create(place) for place in plan.restored}
+        self._claim(list(destinations.values()))
+        own_files = (f"{self._backup.folder}/{name}" for name in (INDEX_NAME, IMAGES_NAME))
+        skipped = {*own_files, *(place.saved_path for place, _ in plan.kept)}
+        places.write(self._restic, self._backup.stored.snapshot_id, destinations, skipped, self._scratch_folder)
+        for path, target in sorted(self._layout.links.items()):
+            places.create_link(path, target, index.parents)
         os.sync()
         # The images are last, so that a registry that has gone does not keep the data from its owner.
-        self._restore_images()
+        missing_images = self._restore_images()
         self._create_placeholders()
+        self._client.json("POST", f"/backups/{self._project}/finish", {"key": self._layout.key})
+        return missing_images
 
-    def _missing_links(self) -> dict[str, str]:
-        """Return the links that lead to a restored place, and that no restored folder has brought back."""
-        places = [place for source, place in self._plan.places.items() if place == source]
-        return {
-            path: target
-            for path, target in self._index.links.items()
-            if not has_entry(path) and any(is_within(place, os.path.realpath(target)) for place in places)
-        }
+    def _claim(self, paths: Sequence[str]) -> None:
+        """Let the engine record that these empty folders and files are this restore's."""
+        identities = {path: places.identity_of(path) for path in paths}
+        self._client.post_json(f"/backups/{self._project}/restore", {"Key": self._layout.key, "Folders": identities})
 
-    def _create_links(self) -> None:
-        for path, target in self._missing_links().items():
-            with opened_folder(os.path.dirname(path)) as parent:
-                os.symlink(target, os.path.basename(path), dir_fd=parent)
+    def _create(self, place: Place) -> str:
+        """Create an empty volume, folder or file unless it exists, and return its real path."""
+        if place.entry.kind is not Kind.VOLUME:
+            places.create_empty(place.destination, self._index.parents, is_file=place.entry.kind is Kind.FILE)
+            return place.destination
+        body = {**self._index.volumes[place.entry.source].settings, "Name": place.destination}
+        folder: str = self._client.post_json("/volumes/create", body)["Mountpoint"]
+        deadline = time.monotonic() + VOLUME_S
+        while not is_directory(folder):
+            if time.monotonic() > deadline:
+                raise CommandError(f"The engine has not created the folder of the volume {place.destination}.")
+            time.sleep(0.05)
+        return os.path.realpath(folder)
 
     def _create_network(self, name: str) -> None:
         """Create an external network. A project that was restored earlier may have been given its subnet."""
@@ -161,97 +229,87 @@ class Restore:
             self._client.post_json("/networks/create", settings | {"IPAM": None})
             print_warnings([f"{problem}, so it gets a new one. Check settings that name it, such as trusted proxies."])
 
-    def _claim(self, folders: Sequence[str]) -> None:
-        """Create folders, and let the engine record that they are this restore's."""
-        identities = {}
-        for folder in folders:
-            with opened_folder(folder):
-                identities[folder] = identity_of(folder)
-        self._client.post_json(f"/backups/{self._project}/restore", {"Key": self._plan.key, "Folders": identities})
-
-    def _restore_images(self) -> None:
+    def _restore_images(self) -> list[Image]:
         client = self._client
+        images = self._index.images
         say("Restoring the images.")
-        if not all(objects.id_of_image(client, image_id) for image_id in self._whole_images()):
-            with (
-                self._restic.reading(self._archives[IMAGES], self._restic.path_of(IMAGES)) as archive,
-                client.request("POST", "/images/load", {"unnamed": True}, _chunks(archive)) as response,
-            ):
-                for message in map(json.loads, response.read().splitlines()):
-                    if "error" in message:
-                        raise CommandError(f"The images cannot be loaded: {message['error']}")
-        for image in self._index.images:
+        if not all(objects.id_of_image(client, image.image_id) for image in images if not image.digest):
+            with self._restic.dump(self._backup.stored.snapshot_id, f"{self._backup.folder}/{IMAGES_NAME}") as archive:
+                chunks = iter(partial(archive.read, _CHUNK_BYTES), b"")
+                with client.request("POST", "/images/load", {"unnamed": True}, chunks) as response:
+                    messages = list(map(json.loads, response.read().splitlines()))
+            if error := next((message["error"] for message in messages if "error" in message), ""):
+                raise CommandError(f"The images cannot be loaded: {error}")
+        missing = []
+        for image in images:
             if image.digest and not objects.pull(client, image):
-                self._missing_images.append(image)
+                missing.append(image)
             else:
                 objects.name_image(client, image)
-
-    def _import_data(self) -> None:
-        plan = self._plan
-        data = self._index.data
-        say("Restoring the data.")
-        files = plan.written(self._index.data_files)
-        self._claim([place for place in plan.written(data) if not is_volume(place) and place not in files])
-        for file in files:
-            with opened_folder(os.path.dirname(file)):
-                pass
-        query = {
-            "project": self._project,
-            "restore": plan.key,
-            "folder": [f"{name}={plan.places[name]}" for name in data if not (is_volume(name) and plan.places[name])],
-            "volume": list(filter(is_volume, plan.written(data))),
-        }
-        with self._restic.reading(self._archives[DATA], self._restic.path_of(DATA)) as archive:
-            print_warnings(self._client.json("POST", "/snapshots/import", query, _chunks(archive))["Warnings"])
-
-    def _restore_tree(self, tree: Tree) -> None:
-        say(f"Restoring the files of {tree.source}.")
-        folder = self._create_volume(tree) if is_volume(tree.source) else self._plan.places[tree.source]
-        self._claim([folder])
-        with self._restic.reading(self._trees[tree.source], tree.path) as archive:
-            unpack_tree(archive, tree, folder, self._plan.paths)
-
-    def _create_volume(self, tree: Tree) -> str:
-        """Create a volume unless an earlier attempt has, and return its folder."""
-        labels = {
-            key: value for key, value in tree.labels.items() if key != f"{COMPOSE}project" or value == self._project
-        }
-        volume = self._client.post_json("/volumes/create", {"Name": tree.source, "Labels": labels})
-        deadline = time.monotonic() + VOLUME_S
-        while not is_directory(volume["Mountpoint"]):
-            if time.monotonic() > deadline:
-                raise CommandError(f"The engine has not created the folder of the volume {tree.source}.")
-            time.sleep(0.05)
-        return os.path.realpath(str(volume["Mountpoint"]))
+        return missing
 
     def _create_placeholders(self) -> None:
         rows: list[Any] = containers_with(self._client, f"{COMPOSE}project={self._project}")
         existing = {row["Names"][0].removeprefix("/") for row in rows}
         for container in self._index.containers:
-            volumes = {path: name for path, name in container.anonymous.items() if name in self._plan.places}
-            if volumes and container.name not in existing:
-                objects.create_placeholder(self._client, self._project, container, volumes, self._plan.key)
+            if container.anonymous and container.name not in existing:
+                objects.create_placeholder(
+                    self._client, self._project, container, container.anonymous, self._layout.key
+                )
 
-    def _up_command(self) -> str:
+    # -- after the last write ------------------------------------------------------------------------------------------
+
+    def finish(self, plan: RestorePlan, missing_images: Sequence[Image]) -> None:
+        """Say what is restored, and how to start it. Raises CommandError if the project would not run on its data."""
         index = self._index
-        plan = self._plan
-        words = [] if os.path.basename(plan.target) == self._project else ["-p", self._project]
-        if index.compose_files:
-            words += ("--project-directory", plan.target)
-        for option, paths in (("-f", index.compose_files), ("--env-file", index.env_files)):
-            words += (word for path in paths for word in (option, plan.path_of(path)))
-        words += (word for profile in index.profiles for word in ("--profile", profile))
-        return f"{shlex.join(['docker', 'compose', *words])} up -d --pull never --no-build"
+        problems = list(map(_advice_for_missing, missing_images))
+        last_line = "The backup has no Compose files. Deploy the project as you did before, under the same name."
+        if (deployment := self._layout.deployment) is not None:
+            command, found = self._compare(deployment, plan)
+            problems += found
+            last_line = f"{'When that is mended, start' if found else 'Start'} it with: {command}"
+        restored = f"The files and data of {self._project} are" if problems else f"{self._project} is"
+        say(f"{restored} restored. Timers, and daemon.json with its webhooks, are not part of a project's backup.")
+        if index.unsaved:
+            say(f"The backup does not have: {', '.join(index.unsaved)}.")
+        if problems:
+            raise CommandError("\n".join([*problems, last_line]))
+        say(last_line)
+
+    def _compare(self, deployment: Deployment, plan: RestorePlan) -> tuple[str, list[str]]:
+        """Return the command that starts the project, and why that would not use the restored data."""
+        needs_name = True
+        try:
+            with chdir(deployment.folder):
+                os.environ["PWD"] = deployment.folder
+                model = compose_of(self._client, "", deployment).model()
+                if needs_name := model["name"] != self._project:
+                    model = compose_of(self._client, self._project, deployment).model()
+            found = mismatches(self._index.inventory, plan.restored, model, self._resolve)
+            problems = [mismatch.describe(os.environ.get("HOME", "")) for mismatch in found]
+        except (CommandError, OSError) as error:
+            problems = [f"The mounts could not be compared with the restored data. {error} A variable may be missing."]
+        words = ["docker", "compose", *deployment.options(self._project if needs_name else "")]
+        return f"cd {shlex.quote(deployment.folder)} && {shlex.join(words)} up -d --pull never --no-build", problems
+
+    def _resolve(self, source: str) -> str:
+        if not source.startswith("/"):
+            volume = objects.find(self._client, "volumes", source) or {}
+            source = objects.bound_folder(volume.get("Options")) or source
+        return os.path.realpath(source) if source.startswith("/") else source
 
 
-def _find_parts(ids: Mapping[str, str], stored: Sequence[Part]) -> dict[str, Part]:
-    """Return the parts that exist, by their names. restic 0.14 reports only the beginning of an id."""
-    return {
-        name: part
-        for name, prefix in ids.items()
-        for part in stored
-        if prefix and any(part_id.startswith(prefix) for part_id in part.ids)
-    }
+def _about_image_name(client: Client, name: str, image_id: str) -> str:
+    problem = f"The name {name} means another image here."
+    rows = client.json("GET", "/containers/json", {"all": True})
+    users = sorted(row["Names"][0].removeprefix("/") for row in rows if row["ImageID"] == image_id)
+    if not users:
+        return f"{problem} Free it with `docker rmi --force {name}`."
+    aside = f"before-restore:{image_id.removeprefix('sha256:')[:12]}"
+    return (
+        f"{problem} Free it with `docker tag {name} {aside} && docker rmi {name}`. When this project has started, "
+        f"give it back with `docker tag {aside} {name}`, or Compose gives {', '.join(users)} the backup's image."
+    )
 
 
 def _advice_for_missing(image: Image) -> str:
@@ -261,15 +319,3 @@ def _advice_for_missing(image: Image) -> str:
         f"`docker login` and then `{' && '.join([f'docker pull {image.digest}', *tags])}`. Otherwise load a copy of "
         "it, or pull another image and name that in the Compose file."
     )
-
-
-def _chunks(archive: IO[bytes]) -> Iterator[bytes]:
-    return iter(partial(archive.read, CHUNK_BYTES), b"")
-
-
-def _ask(places: Sequence[str]) -> bool:
-    if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        return False
-    say(f"These are outside the project: {', '.join(places)}.")
-    print("Create them? [y/N] ", end="", flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")

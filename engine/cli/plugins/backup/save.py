@@ -1,205 +1,248 @@
-"""Makes one backup. The engine takes the snapshot and records the end; this client gives all parts to restic."""
+"""Makes one backup. The engine takes its snapshot and records the end; this client lets restic store the files."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
 import tempfile
-import threading
-from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from typing import Any
+from pathlib import Path
+from typing import IO, Any, NamedTuple
 
 import msgspec
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup import objects
-from engine.cli.plugins.backup.index import DATA, FILES, IMAGES, Index, Tree, decode_index, is_volume
-from engine.cli.plugins.backup.parts import Parts, inactive_binds, parts_of
-from engine.cli.plugins.backup.project_files import find_files
-from engine.cli.plugins.backup.restic import Restic
-from engine.cli.plugins.backup.single_files import CHUNK_BYTES, write_archive
-from engine.cli.plugins.client import Client, CommandError, ConnectionLostError, Query
-from engine.cli.plugins.compose import Compose
-from engine.cli.plugins.output import print_warnings, say
-from engine.cli.plugins.projects import first_containers, projects_in_folder
-from engine.formats.project.inventory import Inventory, Kind, Method
+from engine.cli.plugins.backup.index import IMAGES_NAME, INDEX_NAME, Index, Owner, SavedVolume, saved_links, saved_trees
+from engine.cli.plugins.backup.namespace import READ_ONLY, MountNamespace, mount_namespace
+from engine.cli.plugins.backup.project_files import ProjectFiles
+from engine.cli.plugins.backup.restic import Restic, Saved
+from engine.cli.plugins.backup.view import mount_layers, plan_view
+from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
+from engine.cli.plugins.output import print_table, print_warnings, say
+from engine.formats.project.inventory import Category, Inventory, Kind, folders_above
 from engine.formats.project.listing import describe, with_reason
-from engine.lib.files import has_entry
 from engine.lib.gocompat.units import human_size
+
+NO_FILES = "the Compose files (they are not on this host)"
+_CHUNK_BYTES = 1 << 20
+
+
+class Job(NamedTuple):
+    """What to back up.
+
+    Attributes:
+        files: None if the project's Compose files are not on this host.
+        excluded: The values of `--exclude`: names of volumes, and absolute paths.
+        every_ns: The interval at which backups are due; 0 keeps the one that was set before.
+    """
+
+    project: str
+    files: ProjectFiles | None
+    excluded: Sequence[str] = ()
+    every_ns: int = 0
+
+    def request(self) -> dict[str, object]:
+        request: dict[str, object] = {"Excluded": self.excluded, "Every": self.every_ns}
+        if self.files is not None:
+            request |= {"Services": self.files.services, "Folder": self.files.deployment.folder}
+            request |= {"Files": self.files.compose_files, "EnvFiles": self.files.env_files}
+        return request
+
+
+class Result(NamedTuple):
+    """A backup that is stored. `undecided` is what it lacks until the user decides about it, with the choices."""
+
+    saved: Saved
+    undecided: Sequence[str]
+
+
+def print_plan(client: Client, job: Job) -> None:
+    """Print what a backup would save, with the sizes. Raises CommandError."""
+    plan = client.post_json(f"/backups/{job.project}/plan", job.request())
+    inventory = msgspec.convert(plan["Inventory"], Inventory)
+    _print_inventory(inventory, job)
+    sizes = {source: human_size(size) for source, size in plan["Sizes"].items()}
+    print_table(("SOURCE", "SIZE"), ((tree.name, sizes.get(tree.source, "unknown")) for tree in saved_trees(inventory)))
+    print_warnings(f"the backup would lack {sentence}." for sentence in plan["Undecided"])
 
 
 class Backup:
     """One run for a project. Methods raise CommandError and OSError.
 
+    Args:
+        scratch_folder: A folder in the engine's data root. In the backup, it has the index and the images.
+
     Attributes:
         run_id: The engine's name for the run, once it has begun.
-        undecided: What the backup lacks until the user decides about it, each with the choices.
     """
 
-    def __init__(self, client: Client, arguments: Namespace) -> None:
+    def __init__(self, client: Client, restic: Restic, job: Job, scratch_folder: str) -> None:
         self._client = client
-        self._arguments = arguments
-        self._compose = Compose(client, arguments)
-        self._model = self._compose.model()
-        self.project: str = self._model["name"]
-        deployed = () if arguments.project_name else projects_in_folder(client, arguments)
-        if deployed and not first_containers(client, self.project):
-            raise CommandError(f"The project in this folder has the name {deployed[0]}: add `-p {deployed[0]}`.")
+        self._restic = restic
+        self._job = job
+        self._scratch_folder = scratch_folder
         self.run_id = ""
-        self._restic = Restic(self.project)
-        self.undecided: list[str] = []
 
-    def start(self, every_ns: int) -> Any:
+    def start(self) -> closing[Any]:
         """Check what needs no snapshot, and return the engine's messages. The run lasts until they are closed."""
-        self._files = find_files(self._compose, self._arguments)
-        if waiting := objects.services_with_placeholders(self._client, self.project) & self._model["services"].keys():
-            raise CommandError(f"{min(waiting)} was restored, but not started yet. Start the project first.")
-        self._restic.check_access()
-        overrides = compose_model.namespace_overrides(self._model, first_containers(self._client, self.project))
-        self._services: Mapping[str, Any] = compose_model.services(
-            self._model, self._compose.hashes(self.project, overrides)
-        )
-        for name, service in self._services.items():  # A service may have no container that shows them.
-            service["Mounts"] |= compose_model.secret_mounts(self._model, name)
-        request = {
-            "Services": self._services,
-            "Folder": self._files.folder,
-            "Files": self._files.compose,
-            "Excluded": list(map(self._excluded_source, self._arguments.exclude)),
-            "Every": every_ns,
-        }
-        return closing(self._client.messages("POST", f"/backups/{self.project}/run", document=request))
+        job = self._job
+        waiting = objects.services_with_placeholders(self._client, job.project)
+        if active := waiting & job.files.services.keys() if job.files else waiting:
+            raise CommandError(f"{min(active)} was restored, but not started yet. Start the project first.")
+        self._earlier_ids = self._stored_ids()
+        return closing(self._client.messages("POST", f"/backups/{job.project}/run", document=job.request()))
 
-    def _excluded_source(self, value: str) -> str:
-        is_volume_name = "/" not in value and not has_entry(value) and objects.find(self._client, "volumes", value)
-        return value if is_volume_name else os.path.abspath(value)
+    def save(self, messages: Iterator[Mapping[str, Any]]) -> Result:
+        """Store the project as one snapshot of restic. After a failure, the repository has no new snapshot."""
+        plan, snapshots = self._await_snapshots(messages)
+        index = self._index(plan)
+        self._announce(index)
+        with mount_namespace() as namespace:
+            own_files = [f"{self._scratch_folder}/{name}" for name in (INDEX_NAME, IMAGES_NAME)]
+            whole_images = [image.image_id for image in index.images if not image.digest]
+            own_files = own_files if whole_images else own_files[:1]
+            os.makedirs(self._restic.cache, 0o700, exist_ok=True)
+            private = list(filter(None, (self._restic.repository, self._restic.cache)))
+            locations = {source: os.path.realpath(snapshot["Path"]) for source, snapshot in snapshots.items()}
+            view = plan_view(index, locations, plan["WritableFolders"], private, own_files)
+            with tempfile.NamedTemporaryFile(dir=self._scratch_folder, delete=False) as archive:
+                try:
+                    archive_tree = namespace.clone(archive.name, READ_ONLY)
+                    trees = mount_layers(namespace, view.layers)
+                    self._add_own_files(namespace, index, archive_tree)
+                finally:
+                    os.unlink(archive.name)  # The mount keeps the file, and nothing is left if this is killed.
+                self._write_images(whole_images, archive)
+            try:
+                saved = self._restic.backup(namespace, index.project, view.paths, view.excluded)
+                self._check_undisturbed(namespace, trees, snapshots)
+            except BaseException:
+                self._forget_new_snapshots()
+                raise
+        return Result(saved, plan["Undecided"])
 
-    def save(self, messages: Iterator[Mapping[str, Any]]) -> str:
-        """Store all parts, and return the id of the backup."""
-        survey, snapshot = self._await_snapshot(messages)
-        inventory = msgspec.convert(survey["Inventory"], Inventory)
-        self.undecided = survey["Undecided"]
-        parts = parts_of(self._client, inventory, self._files)
-        unknown = list(inactive_binds(inventory, self._compose.model_of_all_profiles(), self._services))
-        if self._files.has_includes():
-            unknown.append(f"files outside {self._files.folder} that `include` or `extends` name")
-        with tempfile.TemporaryFile() as singles:
-            digests = write_archive(parts.singles, singles)
-            index = self._describe(inventory, parts, survey, digests)
-            index.unsaved.extend(unknown)
-            self._announce(inventory, index, unknown)
-            # The images are first, because an upgrade may remove them.
-            if whole := [image.image_id for image in index.images if not image.digest]:
-                index.archives[IMAGES] = self._save_response(IMAGES, "/images/get", {"names": whole})
-            if digests:
-                index.archives[FILES] = self._restic.save_stream(self._restic.path_of(FILES), singles)
-        if snapshot:
-            query = {"project": self.project, "name": snapshot}
-            index.archives[DATA] = self._save_response(DATA, "/snapshots/export", query)
-        index.trees.extend(self._save_tree(name, path, parts) for name, path in parts.trees.items())
-        with tempfile.TemporaryFile() as file:
-            file.write(text := msgspec.json.format(msgspec.json.encode(index)))
-            file.seek(0)
-            decode_index(text)  # What a restore would refuse is no backup.
-            return self._restic.save_stream(self._restic.index_path, file)[:8]
-
-    def summary(self) -> str:
-        total, added = human_size(self._restic.total_bytes), human_size(self._restic.added_bytes)
-        return f"It has {total}, and has added {added} to the repository."
-
-    def _await_snapshot(self, messages: Iterator[Mapping[str, Any]]) -> tuple[Mapping[str, Any], str]:
-        """Return the engine's message with the inventory, and the name of the snapshot."""
+    def _await_snapshots(self, messages: Iterator[Mapping[str, Any]]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        """Return the engine's `BackupPlan`, and the `Name` and the `Path` of each of its snapshots by the source."""
         for message in messages:
             if "Run" in message:
                 self.run_id = message["Run"]
             elif "Status" in message:
                 say(message["Status"])
-            elif "Inventory" in message:  # It comes again if an upgrade has begun meanwhile.
-                survey = message
-            elif "Snapshot" in message:
-                return survey, message["Snapshot"]
+            elif "Plan" in message:  # It comes again if an upgrade has begun meanwhile.
+                plan = message["Plan"]
+            elif "Snapshots" in message:
+                return plan, message["Snapshots"]
         raise ConnectionLostError("The connection to the engine was lost.")
 
-    def _describe(
-        self, inventory: Inventory, parts: Parts, survey: Mapping[str, Any], digests: dict[str, str]
-    ) -> Index:
-        """Return the index, which has no parts yet."""
+    def _index(self, plan: Mapping[str, Any]) -> Index:
         client = self._client
-        data = [tree for tree in inventory.trees(Method.SNAPSHOT) if tree.exists]
-        saved = {*(tree.source for tree in data), *parts.trees}
-        links = (entry.links for entry in inventory if entry.method is not Method.NONE)
-        containers = [objects.describe_container(client, container_id, saved) for container_id in survey["Containers"]]
-        names = {service["Image"] for service in self._services.values()}
-        present = {name: objects.id_of_image(client, name) for name in names}
-        profiles = self._arguments.profile or os.environ.get("COMPOSE_PROFILES", "").split(",")
-        networks = objects.describe_networks(client, self._model)
+        files = self._job.files
+        inventory = msgspec.convert(plan["Inventory"], Inventory)
+        trees = saved_trees(inventory)
+        found = (client.json("GET", f"/volumes/{tree.source}") for tree in trees if tree.kind is Kind.VOLUME)
+        volumes = {
+            volume["Name"]: SavedVolume(
+                path=os.path.realpath(volume["Mountpoint"]), settings=objects.settings_of(volume)
+            )
+            for volume in found
+        }
+        containers = [objects.describe_container(client, container_id, volumes) for container_id in plan["Containers"]]
+        services = files.services if files else {}
+        model = files.model if files else {}
+        present = {name: objects.id_of_image(client, name) for name in {found["Image"] for found in services.values()}}
+        inspected = [container.inspected for container in containers]
+        attached = (name for found in inspected for name in found["NetworkSettings"]["Networks"])
+        external_networks = (*attached, *compose_model.external_names(model, "networks"))
+        networks = objects.describe_networks(client, inventory.project, external_networks)
+        mounted = (mount["Name"] for found in inspected for mount in found["Mounts"] if mount["Type"] == "volume")
+        unsaved_volumes = {*mounted, *compose_model.external_names(model, "volumes")} - volumes.keys()
+        paths = (*(tree.source for tree in trees), *(path for path, _ in saved_links(inventory)))
         return Index(
-            version=1,
-            project=self.project,
-            folder=os.path.realpath(self._files.folder),
-            compose_files=self._files.named,
-            env_files=list(map(os.path.abspath, self._arguments.env_file)),
-            profiles=list(filter(None, profiles)),
-            archives={},
-            data=[tree.source for tree in data],
-            data_files=[tree.source for tree in data if tree.kind is Kind.FILE],
-            links={path: target for found in links for path, target in found.items()},
-            trees=[],
-            files=digests,
-            images=objects.describe_images(client, containers, self._services, survey["HeldImages"]),
+            inventory=inventory,
+            deployment=files.deployment if files else None,
+            volumes=volumes,
+            digests={tree.source: digest_of(tree.source) for tree in trees if tree.category is Category.PROJECT_FILE},
+            parents={
+                folder: _owner_of(folder) for folder in {folder for path in paths for folder in folders_above(path)}
+            },
+            images=objects.describe_images(client, containers, services, plan["HeldImages"]),
             containers=containers,
             networks=networks,
+            external_volumes=objects.describe_external_volumes(client, inventory.project, unsaved_volumes),
             fixed_subnets=objects.with_fixed_subnets(networks, containers),
-            volumes=objects.describe_volumes(client, self._model, saved),
-            differences=list(objects.differences(containers, self._services, present, survey["HeldImages"])),
-            unsaved=list(map(with_reason, inventory.unsaved())),
+            differences=list(objects.differences(containers, services, present, plan["HeldImages"])) if files else [],
+            unsaved=[*map(with_reason, inventory.unsaved()), *_unsaved_files(inventory, self._job)],
         )
 
-    def _announce(self, inventory: Inventory, index: Index, unknown: list[str]) -> None:
-        for sentence in describe(inventory):
-            say(sentence)
-        lists = {
-            "Also not saved": unknown,
-            "Images by digest": [image.digest for image in index.images if image.digest],
-            "Whole images": [(image.names or [image.image_id])[0] for image in index.images if not image.digest],
-        }
-        for title, names in lists.items():
-            if names:
-                say(f"{title}: {', '.join(names)}.")
+    def _announce(self, index: Index) -> None:
+        _print_inventory(index.inventory, self._job)
+        if by_digest := [image.digest for image in index.images if image.digest]:
+            say(f"Images by digest: {', '.join(by_digest)}.")
+        if whole := [(image.names or [image.image_id])[0] for image in index.images if not image.digest]:
+            say(f"Whole images: {', '.join(whole)}.")
         print_warnings(index.differences)
 
-    def _save_tree(self, name: str, path: str, parts: Parts) -> Tree:
-        before = os.stat(path)
-        part = self._restic.save_folder(path, parts.holes[name])
-        if not os.path.samestat(before, os.stat(path)):
-            raise CommandError(f"The folder {path} was exchanged while it was copied.")
-        labels = self._client.json("GET", f"/volumes/{name}")["Labels"] if is_volume(name) else None
-        mode = stat.S_IMODE(before.st_mode)
-        return Tree(
-            source=name, path=path, part=part, uid=before.st_uid, gid=before.st_gid, mode=mode, labels=labels or {}
-        )
+    def _add_own_files(self, namespace: MountNamespace, index: Index, archive_tree: int) -> None:
+        folder = Path(self._scratch_folder)
+        namespace.cover(str(folder))
+        namespace.run(lambda: (folder / INDEX_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(index))))
+        namespace.run((folder / IMAGES_NAME).touch)
+        namespace.attach(archive_tree, str(folder / IMAGES_NAME))
 
-    def _save_response(self, archive: str, path: str, query: Query) -> str:
-        """Store a response of the engine. restic takes one that was cut off for complete, so that is checked here."""
-        failures: list[Exception] = []
-        read_fd, write_fd = os.pipe()
+    def _write_images(self, image_ids: Sequence[str], archive: IO[bytes]) -> None:
+        if image_ids:
+            with self._client.request("GET", "/images/get", {"names": image_ids}) as response:
+                while chunk := response.read1(_CHUNK_BYTES):  # Unlike `read`, it fails if the stream is cut off.
+                    archive.write(chunk)
 
-        def copy() -> None:
-            with suppress(BrokenPipeError), open(write_fd, "wb") as pipe:
-                try:
-                    with self._client.request("GET", path, query) as response:
-                        while chunk := response.read1(CHUNK_BYTES):
-                            pipe.write(chunk)
-                except Exception as error:
-                    failures.append(error)
+    def _check_undisturbed(
+        self, namespace: MountNamespace, trees: Mapping[str, int], snapshots: Mapping[str, Any]
+    ) -> None:
+        """Raise CommandError if files may have vanished in bulk. restic passes over those without an error."""
+        for path, tree in trees.items():
+            if not namespace.has(tree, path):
+                raise CommandError(f"{path} was moved or replaced while it was saved.")
+        present = {(row["Volume"], row["Name"]) for row in self._client.json("GET", "/snapshots")}
+        for source, snapshot in snapshots.items():
+            if (source, snapshot["Name"]) not in present:
+                raise CommandError(f"The snapshot {source}@{snapshot['Name']} was removed while it was saved.")
 
-        thread = threading.Thread(target=copy, daemon=True)
-        with open(read_fd, "rb") as source:
-            thread.start()
-            part = self._restic.save_stream(self._restic.path_of(archive), source)
-        thread.join()
-        if failures:
-            raise CommandError(f"The engine has not given all of {archive}: {failures[0]}") from failures[0]
-        return part
+    def _stored_ids(self) -> set[str]:
+        own = (self._job.project, self._restic.host)
+        return {stored.snapshot_id for stored in self._restic.stored() if (stored.project, stored.host) == own}
+
+    def _forget_new_snapshots(self) -> None:
+        """Remove what a failed run has stored, because `restic forget` could keep that instead of a good backup."""
+        new_ids = []
+        with suppress(CommandError):
+            if new_ids := sorted(self._stored_ids() - self._earlier_ids):
+                self._restic.forget(new_ids)
+            return
+        if new_ids:
+            command = f"restic forget {' '.join(snapshot_id[:8] for snapshot_id in new_ids)}"
+            raise CommandError(f"restic has stored a snapshot that lacks files, and cannot remove it: run `{command}`.")
+
+
+def digest_of(path: str) -> str:
+    """Return the SHA-256 of a regular file. Raises OSError."""
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _owner_of(folder: str) -> Owner:
+    status = os.stat(folder)
+    return Owner(status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
+
+
+def _unsaved_files(inventory: Inventory, job: Job) -> list[str]:
+    return list(job.files.unsaved(inventory)) if job.files else [NO_FILES]
+
+
+def _print_inventory(inventory: Inventory, job: Job) -> None:
+    for sentence in describe(inventory):
+        say(sentence)
+    if unsaved := _unsaved_files(inventory, job):
+        say(f"Also not saved: {', '.join(unsaved)}.")

@@ -162,6 +162,9 @@ class LinuxSnapshotFiles:
         with as_driver_error("examine volume"):
             return await user_paths.access(f"{folder}/_data", functools.partial(_can_swap, folder))
 
+    def location(self, snapshot_id: str) -> str:
+        return self._files(snapshot_id).source
+
     async def snapshot_ids(self) -> Sequence[str]:
         with as_driver_error("list snapshots"):
             return await trio.to_thread.run_sync(stored_ids, self._layout.volume_copies(DataFolder.SNAPSHOTS))
@@ -343,6 +346,7 @@ class LinuxSnapshotFiles:
                 file=file,
                 limit_bytes=None if copy.has_any_size else self._folder_bytes_max,
                 left_out=list(copy.left_out),
+                has_mount_points=copy.has_mount_points,
             )
         previous = copy.from_snapshot_id
         if previous and not is_directory(self._files(previous).source):  # The log may be older than its removal.

@@ -485,6 +485,7 @@ class FolderFields(TypedDict, Generic[Tree]):
         file: A single file, mounted in the source, which is otherwise empty. Its identity is not checked.
         limit_bytes: The disk space that its files may take; None for any amount.
         left_out: The paths in the folder that are not copied, such as `/media`.
+        has_mount_points: The copy gets an empty directory or file for each of these.
     """
 
     path: str
@@ -492,6 +493,7 @@ class FolderFields(TypedDict, Generic[Tree]):
     file: Tree | None
     limit_bytes: int | None
     left_out: list[str]
+    has_mount_points: bool
 
 
 class SharingFields(TypedDict, Generic[Tree]):

@@ -34,7 +34,8 @@ from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, 
 from engine.drivers.linux.storage.tree.rehearsing import find_file_of_nobody, rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
 from engine.drivers.linux.storage.tree.single_files import file_changes, rehearse_file, revert_file
-from engine.lib.files import exists, is_file
+from engine.drivers.linux.storage.tree.walking import open_below
+from engine.lib.files import closing_fd, exists, is_directory, is_file
 
 _PROGRESS_STEP_BYTES = 8 << 20
 _NAMED_FILES_MAX = 100
@@ -95,9 +96,34 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             report(ready=True)
             live = _read_direct_writers()
         sizes = [mirror.final_pass(lines) for mirror, lines in zip(mirrors, lists, strict=True)]
+    _make_mount_points(fields)
     report(ready=True)
     libc.syncfs(fields["trees"][0][1])
     return sizes
+
+
+def _make_mount_points(fields: CopyVolumesFields[str]) -> None:
+    for source, target, folder, _ in fields["trees"]:
+        if folder is not None and folder["has_mount_points"]:
+            for path in folder["left_out"]:
+                _make_mount_point(source, target, path)
+
+
+def _make_mount_point(source: str, target: str, path: str) -> None:
+    """Give a copy an empty entry in place of a left-out directory or file, and keep the times of its parent."""
+    parent_path, name = os.path.split(os.fsencode(path))
+    if not (is_directory(source + path) or is_file(source + path)):
+        return
+    with (
+        opened(target + "/.") as root,
+        closing_fd(open_below(root, parent_path.rstrip(b"/") + b"/.", os.O_RDONLY | os.O_DIRECTORY)) as parent,
+    ):
+        before = os.fstat(parent)
+        if is_directory(source + path):
+            os.mkdir(name, 0o700, dir_fd=parent)
+        else:
+            os.mknod(name, stat.S_IFREG | 0o600, dir_fd=parent)
+        os.utime(parent, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def _check_source(source: str, folder: FolderFields[str]) -> None:

@@ -1,0 +1,95 @@
+"""Checks that the command which starts a restored project would give its containers the restored data.
+
+A source can depend on `~`, on a variable of the shell, or on a link. If it leads elsewhere now, Compose creates an
+empty folder without a word, and the next backup saves that.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from engine.cli.plugins import compose_model
+from engine.cli.plugins.backup import objects
+from engine.cli.plugins.backup.paths import is_within, moved
+from engine.cli.plugins.backup.plan import Place
+from engine.formats.project.inventory import Inventory, Kind, Method
+
+
+class Mismatch(NamedTuple):
+    """A mount of a service that would not get its restored data.
+
+    Attributes:
+        saved: The source that the backup has.
+        restored: The volume or the real path to which that was restored.
+        given: The source that the Compose files name now; "" if they mount nothing at that path.
+    """
+
+    service: str
+    path: str
+    saved: str
+    restored: str
+    given: str
+
+    def describe(self, home: str) -> str:
+        """Return the sentences for the user, with the likely cause. `home` is the value of HOME."""
+        problem = (
+            f"{self.service} would get {self.given or 'nothing'} at {self.path}, but its data is in {self.restored}"
+        )
+        return f"{problem}. {self._cause(home.rstrip('/'))}"
+
+    def _cause(self, home: str) -> str:
+        rest = self.given.removeprefix(home)
+        if home and is_within(self.given, home) and rest and self.restored.endswith(rest):
+            return (
+                f"The Compose file probably uses `~`: start the project with `HOME={self.restored.removesuffix(rest)}`."
+            )
+        if self.restored != self.saved:
+            return "It is in another place than before: name that in the Compose file."
+        if not self.given:
+            return "A Compose file is probably missing, or was edited after the project was started."
+        return (
+            "A variable of the shell is probably missing: set it in the project's `.env`. Otherwise a symbolic link "
+            "differs, or the Compose file was edited after the project was started."
+        )
+
+
+def mismatches(
+    inventory: Inventory, restored: Sequence[Place], model: Mapping[str, Any], resolve: Callable[[str], str]
+) -> Iterator[Mismatch]:
+    """Yield each mount whose data was restored, and that the model does not lead to. Pure.
+
+    Args:
+        inventory: The backup's inventory.
+        restored: The places that were restored.
+        model: The project as the start command would read it.
+        resolve: Returns the real path for a path, and for the name of an existing volume that binds one. Otherwise it
+            returns the name.
+    """
+    destinations = {place.entry.source: place.destination for place in restored}
+    services = compose_model.services(model, {})
+    for entry in inventory:
+        tree = inventory.tree_of(entry)
+        if entry.method is Method.NONE or not entry.exists or tree.source not in destinations:
+            continue
+        expected = (
+            entry.source if entry.kind is Kind.VOLUME else moved(entry.source, tree.source, destinations[tree.source])
+        )
+        # An orphan, or a stopped service of an inactive profile, was not meant to start.
+        for service, path in sorted(
+            {(mount.service, mount.path) for mount in entry.mounts if mount.service in inventory.services}
+        ):
+            mounts = {}
+            if service in services:
+                mounts = services[service]["Mounts"] | compose_model.secret_mounts(model, service)
+            given = next(
+                (_source_of(mount) for target, mount in mounts.items() if os.path.normpath(target) == path), ""
+            )
+            is_inherited = objects.is_anonymous(entry.source) or "volumes_from" in model["services"].get(service, ())
+            if resolve(given) != expected if given else not is_inherited:
+                yield Mismatch(service, path, entry.source, expected, given)
+
+
+def _source_of(mount: Mapping[str, Any]) -> str:
+    return objects.bound_folder(mount.get("Options")) or str(mount["Source"])

@@ -1,0 +1,158 @@
+"""Examines the destinations of a restore, and lets restic write them. Functions raise CommandError and OSError.
+
+restic restores below a target that contains only the places, as mounts in a namespace. So it changes no parent folder
+and no link of the host.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+from engine.cli.plugins.backup.index import Owner
+from engine.cli.plugins.backup.namespace import NO_LINKS, MountNamespace, mount_namespace
+from engine.cli.plugins.backup.paths import exclusions, innermost, is_within, moved
+from engine.cli.plugins.backup.restic import FileError, Restic
+from engine.cli.plugins.client import CommandError
+from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
+from engine.lib.files import closing_fd, has_entry, is_directory, is_file, is_link, names_in
+from engine.lib.removal import temporary_folder
+
+_CROSS_DEVICE = ": invalid cross-device link"
+_NEW_FOLDER_MODE = 0o755
+
+
+def identity_of(path: str) -> str:
+    """Return what tells a folder or file from another at the same path, also after a boot; "" if there is none."""
+    return f"{os.statvfs(path).f_fsid}:{os.lstat(path).st_ino}" if is_directory(path) or is_file(path) else ""
+
+
+def has_no_files(folder: str, others: Collection[str]) -> bool:
+    """Return whether a folder has no files except at the paths `others`.
+
+    Empty directories do not count, because a new disk has `lost+found`, and may be mounted inside the folder.
+    """
+    paths = (f"{folder}/{name}" for name in names_in(folder))
+    return all(
+        path in others or (not is_link(path) and is_directory(path) and has_no_files(path, others)) for path in paths
+    )
+
+
+def create_empty(path: str, parents: Mapping[str, Owner], *, is_file: bool) -> None:
+    """Create a folder or a file unless it exists. Missing parents get the owners and modes in `parents`."""
+    with _opened_folder(os.path.dirname(path), parents) as parent, suppress(FileExistsError):
+        if is_file:
+            os.mknod(os.path.basename(path), stat.S_IFREG | 0o600, dir_fd=parent)
+        else:
+            os.mkdir(os.path.basename(path), 0o700, dir_fd=parent)
+
+
+def create_link(path: str, target: str, parents: Mapping[str, Owner]) -> None:
+    """Create a symbolic link, unless something has its name."""
+    if not has_entry(path):
+        with _opened_folder(os.path.realpath(os.path.dirname(path)), parents) as parent:
+            os.symlink(target, os.path.basename(path), dir_fd=parent)
+
+
+def write(
+    restic: Restic, snapshot_id: str, destinations: Mapping[str, str], skipped: Collection[str], scratch_folder: str
+) -> None:
+    """Restore paths of a snapshot, in one run of restic.
+
+    Args:
+        restic: The repository.
+        snapshot_id: The snapshot.
+        destinations: The existing folder or file of the host for each path that is restored.
+        skipped: The snapshot's other paths.
+        scratch_folder: Where to create restic's target. Single files pass through it.
+    """
+    folders = {path: destination for path, destination in destinations.items() if is_directory(destination)}
+    unlinked: dict[str, str] = {}
+
+    def note_hard_link(error: FileError) -> None:
+        """restic cannot link a file to one in another place, because that is another mount."""
+        text = error.message.removeprefix(f"link {target}")
+        first = text.removesuffix(f" {target}{error.path}{_CROSS_DEVICE}")
+        if first == text or text == error.message:
+            raise CommandError(f"restic cannot restore {error.path}: {error.message.replace(target, '')}")
+        unlinked[error.path] = first
+
+    with temporary_folder(scratch_folder, "restore-") as scratch, mount_namespace() as namespace:
+        target = f"{scratch}/target"
+        # restic sets the attributes of the folders on its way, so it must not pass through one that is kept.
+        passed = [path for path in skipped if any(is_within(inner, path) for inner in destinations)]
+        sources = {**folders, **{path: _new_folder(f"{scratch}/{number}") for number, path in enumerate(passed)}}
+        for path in sorted(sources):
+            _show(namespace, sources[path], target + path)
+        restic.restore(namespace, snapshot_id, target, exclusions(skipped, destinations), note_hard_link)
+
+        def written_at(path: str) -> str:
+            outer = innermost(path, sources)
+            return moved(path, outer, sources[outer]) if outer else target + path
+
+        for second, first in unlinked.items():
+            _link_or_copy(written_at(first), written_at(second))
+        for path in destinations.keys() - folders.keys():
+            if written_at(path) != destinations[path]:
+                _overwrite(written_at(path), destinations[path])
+                os.unlink(written_at(path))
+
+
+def _new_folder(path: str) -> str:
+    os.mkdir(path, 0o700)
+    return path
+
+
+def _show(namespace: MountNamespace, folder: str, path: str) -> None:
+    """Let a folder of the host appear at a path of restic's target, unless the mount above that has it there."""
+    namespace.run(lambda: os.makedirs(path, 0o700, exist_ok=True))
+    if not os.path.samestat(namespace.run(lambda: os.stat(path)), os.stat(folder)):
+        namespace.attach(namespace.clone(folder, NO_LINKS), path)
+
+
+def _link_or_copy(first: str, second: str) -> None:
+    folder = os.stat(os.path.dirname(second))
+    try:
+        os.link(first, second, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        os.mknod(second, stat.S_IFREG | 0o600)
+        _overwrite(first, second)
+    os.utime(os.path.dirname(second), ns=(folder.st_atime_ns, folder.st_mtime_ns))
+
+
+def _overwrite(source: str, destination: str) -> None:
+    """Give an existing file the content and the attributes of another. It keeps its inode."""
+    with (
+        closing_fd(os.open(source, os.O_RDONLY | os.O_NOFOLLOW)) as reader,
+        closing_fd(os.open(destination, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)) as writer,
+    ):
+        copy_extents(reader, writer)
+        copy_attributes(f"/proc/self/fd/{reader}", f"/proc/self/fd/{writer}", os.fstat(reader), Copy(), follow=True)
+
+
+@contextmanager
+def _opened_folder(path: str, parents: Mapping[str, Owner]) -> Iterator[int]:
+    """Open a folder by a path without links, and create what is missing of that."""
+    fd = os.open("/", os.O_PATH | os.O_DIRECTORY)
+    current = ""
+    try:
+        for name in filter(None, path.split("/")):
+            current += f"/{name}"
+            with suppress(FileExistsError):
+                os.mkdir(name, 0o700, dir_fd=fd)
+                with closing_fd(os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)) as created:
+                    uid, gid, mode = parents.get(current, (-1, -1, _NEW_FOLDER_MODE))
+                    os.fchown(created, uid, gid)
+                    os.fchmod(created, mode)
+            parent, fd = fd, os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
+            os.close(parent)
+        yield fd
+    except NotADirectoryError as error:
+        raise CommandError(f"{path} cannot be written: {current} is a link or a file.") from error
+    finally:
+        os.close(fd)

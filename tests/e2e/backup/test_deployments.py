@@ -1,0 +1,90 @@
+"""A backup follows the containers, and a restore proves that its start command uses the restored data."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.backup.server import PASSWORD, RESTORE, Server, running_server, service, start_command
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+READ = "docker exec shop-app-1 cat /data/rows"
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir shop")
+        yield server
+
+
+def write(server: Server, path: str, **services: object) -> None:
+    (server.folder / path).write_text(json.dumps({"services": services}))
+
+
+def test_the_start_command_has_the_options_with_which_the_project_was_started(server: Server, tmp_path: Path) -> None:
+    write(server, "shop/compose.yaml", app=service(volumes=["./wrong:/data"]), tool=service(profiles=["tools"]))
+    write(server, "production.yaml", app={"volumes": ["${DISK}/data:/data"]})
+    up = "docker compose -f compose.yaml -f ../production.yaml --env-file ../site.env --profile tools up -d"
+    server.run(f"""
+        install -d -o 33 -m 750 big; mkdir big/data; echo row > big/data/rows; ln -s big DATA; ln -s shop SHOP
+        echo DISK=$PWD/DATA > site.env; cd SHOP; {up}; cd ../shop; docker backup
+        docker compose -p shop down; cd ..; rm -r shop SHOP big DATA site.env production.yaml
+    """)
+    server.run(start_command(server.run(RESTORE)))
+    assert server.run(f"{READ}; stat -c %u:%a big; docker ps -q | wc -l").split() == ["row", "33:750", "2"]
+
+
+@pytest.mark.parametrize(("source", "variable", "cause"), [("~", "HOME", "`HOME="), ("${DISK:-.}", "DISK", "`.env`")])
+def test_a_restore_fails_if_the_project_would_start_on_another_folder(
+    server: Server, tmp_path: Path, source: str, variable: str, cause: str
+) -> None:
+    write(server, "shop/compose.yaml", app=service(volumes=[f"{source}/data:/data"]))
+    server.run(f"""
+        mkdir -p anna/data; echo row > anna/data/rows; cd shop; {variable}={tmp_path}/anna docker compose up -d
+        docker backup; docker compose down; cd ..; rm -r shop anna
+    """)
+    output = server.run(RESTORE, 1)
+    assert f"at /data, but its data is in {tmp_path}/anna/data" in output and cause in output
+    server.run(f"export {variable}={tmp_path}/anna; {start_command(output)}")
+    assert server.run(READ) == "row\n"
+
+
+def test_a_project_whose_files_are_elsewhere_is_saved_by_its_name(server: Server, tmp_path: Path) -> None:
+    write(server, "shop/compose.yaml", app=service(volumes=[f"{tmp_path}/data:/data"]))
+    server.run("cd shop; docker compose up -d; cd ..; echo row > data/rows; mv shop elsewhere")
+    assert "the Compose files (they are not on this host)" in server.run("docker backup -p shop")
+    server.run("docker compose -p shop down --rmi all; docker undo --forget --all; rm -r data")
+    assert "has no Compose files" in server.run(RESTORE)
+    server.run("cd elsewhere; docker compose -p shop up -d --pull never")
+    assert server.run(READ) == "row\n"
+
+
+def test_compose_does_not_get_the_secrets_of_the_repository(server: Server, tmp_path: Path) -> None:
+    server.deploy("shop", {"app": service()})
+    mounts = ["./leak-${RESTIC_PASSWORD:-none}-${AWS_SECRET_ACCESS_KEY:-none}:/leak"]
+    write(server, "shop/compose.yaml", app=service(), job=service(volumes=mounts))
+    output = server.run("cd shop; AWS_SECRET_ACCESS_KEY=hush docker backup")
+    assert "leak-none-none" in output and PASSWORD not in output
+
+
+def test_two_hosts_with_a_project_of_one_name_need_a_choice(server: Server) -> None:
+    server.deploy("shop", {"app": service(volumes=["./data:/data"])})
+    server.run("""
+        cd shop; for host in north south; do echo $host > data/rows; RESTIC_HOST=$host docker backup; done
+        docker compose down; cd ..; rm -r shop
+    """)
+    assert "Choose one with `--host`: north, south." in server.run(RESTORE, 1)
+    assert server.run(f"{RESTORE} --host north > /dev/null; cat shop/data/rows") == "north\n"
+
+
+def test_a_backup_of_an_earlier_version_and_an_old_restic_are_refused(server: Server) -> None:
+    server.run("echo {} | restic backup --tag project=shop --stdin --stdin-filename shop.json")
+    assert "Version 0.7 has made that backup" in server.run(RESTORE, 1)
+    (restic := server.programs / "restic").unlink()
+    restic.write_text("#!/bin/sh\necho restic 0.14.0 compiled with go1.19\n")
+    restic.chmod(0o755)
+    assert "restic 0.14.0 is too old" in server.run(RESTORE, 1)

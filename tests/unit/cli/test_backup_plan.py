@@ -1,0 +1,109 @@
+"""Where a restore writes, what it keeps, and what it refuses (docs/reference/backups.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import pytest
+
+from engine.cli.plugins.backup.index import Deployment, Index, SavedVolume
+from engine.cli.plugins.backup.paths import exclusions
+from engine.cli.plugins.backup.plan import Choices, Found, Layout, RestorePlan, lay_out, plan_restore
+from engine.cli.plugins.client import CommandError
+from engine.formats.project.inventory import Kind, Label, Mount, Purpose
+from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify
+
+
+def mounted(kind: Kind, *, is_writable: bool, label: Label = Label.NONE, **more: Mapping[str, str]) -> SourceFacts:
+    return SourceFacts(
+        kind, mounts=(Mount(service="app", path="/", source="", is_writable=is_writable, label=label),), **more
+    )
+
+
+SOURCES = {
+    "/srv/shop": SourceFacts(Kind.FOLDER, links={"/SHOP": "/srv/shop"}),
+    "/srv/shop/compose.yaml": SourceFacts(Kind.FILE),
+    "/srv/shop/db": mounted(Kind.FOLDER, is_writable=True),
+    "/srv/shop/media": mounted(Kind.FOLDER, is_writable=True, label=Label.LEAVE_OUT),
+    "/films": mounted(Kind.FOLDER, is_writable=False),
+    "keys": mounted(Kind.VOLUME, is_writable=False),
+    "shop_db": mounted(Kind.VOLUME, is_writable=True),
+}
+INDEX = Index(
+    inventory=classify(
+        ProjectFacts("shop", Purpose.BACKUP, ("app",), SOURCES, "/srv/shop", ["/srv/shop/compose.yaml"])
+    ),
+    deployment=Deployment(folder="/SHOP", files=["/SHOP/compose.yaml", "/etc/shop/more.yaml"]),
+    volumes={name: SavedVolume(path=f"/old/{name}/_data", settings={}) for name in ("keys", "shop_db")},
+)
+
+
+def layout_of(choices: Choices) -> Layout:
+    return lay_out(INDEX, "1" * 64, choices, lambda path: path.replace("/opt/", "/disk/"))
+
+
+def plan_of(found: Mapping[str, Found], choices: Choices) -> RestorePlan:
+    return plan_restore(layout_of(choices).places, choices, dict.fromkeys(SOURCES, Found.FREE) | dict(found))
+
+
+@pytest.mark.parametrize(
+    ("source", "found", "result"),
+    [
+        ("/srv/shop/db", Found.FREE, "restored"),
+        ("/srv/shop/db", Found.TAKEN, "restored"),
+        ("/srv/shop/db", Found.OCCUPIED, "refused"),
+        ("/srv/shop/media", Found.OCCUPIED, "refused"),
+        ("/srv/shop", Found.OCCUPIED, "refused"),
+        ("/srv/shop/compose.yaml", Found.EQUAL, "kept"),
+        ("/srv/shop/compose.yaml", Found.OCCUPIED, "refused"),
+        ("/films", Found.OCCUPIED, "kept"),
+        ("keys", Found.EMPTY, "restored"),
+        ("keys", Found.OCCUPIED, "kept"),
+        ("shop_db", Found.EMPTY, "refused"),
+    ],
+)
+def test_nothing_that_exists_is_overwritten(source: str, found: Found, result: str) -> None:
+    plan = plan_of({source: found}, Choices())
+    assert len(plan.restored) == len(SOURCES) - (result != "restored")
+    assert [place.destination for place, _ in plan.kept] == [source] * (result == "kept")
+    assert [f"--folder {source}=`" in refusal for refusal in plan.refusals] == [True] * (result == "refused")
+
+
+def test_what_lies_in_a_kept_folder_is_restored_by_itself() -> None:
+    plan = plan_of({"/srv/shop": Found.OCCUPIED}, Choices({"/srv/shop": ""}))
+    assert ({place.destination for place in plan.restored}, plan.refusals) == (SOURCES.keys() - {"/srv/shop"}, [])
+
+
+def test_what_lies_in_a_folder_moves_with_it() -> None:
+    layout = layout_of(Choices({"/srv/shop/media": "/media"}, to="/opt/shop"))
+    moved = {place.saved_path: place.destination for place in layout.places if place.saved_path != place.destination}
+    assert moved == {
+        "/srv/shop": "/disk/shop",
+        "/srv/shop/compose.yaml": "/disk/shop/compose.yaml",
+        "/srv/shop/db": "/disk/shop/db",
+        "/srv/shop/media": "/media",
+        "/old/keys/_data": "keys",
+        "/old/shop_db/_data": "shop_db",
+    }
+    assert layout.deployment == Deployment(folder="/opt/shop", files=["/opt/shop/compose.yaml", "/etc/shop/more.yaml"])
+    assert (layout.links, layout_of(Choices()).links) == ({}, {"/SHOP": "/srv/shop"})
+    assert layout.key != layout_of(Choices()).key
+
+
+@pytest.mark.parametrize("folders", [{"/unknown": ""}, {"/films": "/srv/shop/db"}])
+def test_an_unknown_source_and_two_sources_in_one_place_are_errors(folders: dict[str, str]) -> None:
+    with pytest.raises(CommandError):
+        layout_of(Choices(folders))
+
+
+def test_patterns_open_the_way_to_a_wanted_path_inside_a_skipped_one() -> None:
+    skipped, wanted = ["/a/[kept]", "/a/[kept]/b/c/cache", "/a/log*"], ["/a", "/a/[kept]/b/c"]
+    assert exclusions(skipped, wanted) == [
+        r"!/a/\[kept]",
+        r"/a/\[kept]/*",
+        r"!/a/\[kept]/b",
+        r"/a/\[kept]/b/*",
+        r"!/a/\[kept]/b/c",
+        r"/a/\[kept]/b/c/cache",
+        r"/a/log\*",
+    ]
