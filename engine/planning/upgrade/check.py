@@ -26,6 +26,8 @@ from engine.planning.upgrade.parts import with_dependents
 
 EXTENSION_S_MAX = 90 * 60
 """The most that jobs and hooks add to the deadline. It is also the most that a health check adds."""
+CRASHES_MAX = 3
+"""A changed service that has crashed this often, and for the time of an observation, fails before the deadline."""
 _ENDLESS_POLICIES = ("always", "unless-stopped")
 
 
@@ -57,7 +59,8 @@ class Limits(NamedTuple):
         observation_s: For how long the project must work without a break.
         timeout_s: How long after the start of the check a remaining problem makes it fail, unless the service had that
             problem before the upgrade too.
-        is_fixed: Do not extend the timeout for running jobs, or for the times of a health check.
+        is_fixed: Do not extend the timeout for running jobs or for the times of a health check, and do not shorten it
+            for a service that keeps crashing.
     """
 
     observation_s: float
@@ -175,6 +178,43 @@ class _History:
         return with_dependents([service], self._needs) - {service}
 
 
+class _CrashLoops:
+    """Finds the changed services that keep crashing although they cannot be waiting for another one."""
+
+    def __init__(self, changed: Collection[str], history: _History) -> None:
+        self._changed = changed
+        self._history = history
+        self._first_crash_s: dict[ContainerID, float] = {}
+        self._excused_exits: dict[ContainerID, int] = {}
+
+    def add(self, observations: Sequence[Observation], statuses: Sequence[_Status], now_s: float) -> None:
+        unready = {status.service for status in statuses if self._may_become_ready(status)}
+        for state in (observation.state for observation in observations):
+            if (service := service_name(state.config.labels)) not in self._changed:
+                continue
+            if state.restart_count:
+                self._first_crash_s.setdefault(state.container_id, now_s)
+            if unready - {service} - self._history.dependents_of(service):  # That also excuses the present run.
+                self._excused_exits[state.container_id] = state.exits + (state.alive or state.starting)
+
+    def _may_become_ready(self, status: _Status) -> bool:
+        is_crashing = status.state is not None and status.state.restart_count >= CRASHES_MAX
+        is_as_before = status.is_old and status.service not in self._changed
+        return (status.is_busy or status.is_unhealthy) and not is_crashing and not is_as_before
+
+    def is_hopeless(self, status: _Status, since_s: float) -> bool:
+        """Return whether a container has just crashed without an excuse, and has done so since `since_s`."""
+        state = status.state
+        return (
+            state is not None
+            and status.activity is _Activity.TROUBLE
+            and not (status.is_old or status.is_unhealthy)
+            and state.restart_count >= CRASHES_MAX
+            and state.exits > self._excused_exits.get(state.container_id, 0)
+            and self._first_crash_s.get(state.container_id, math.inf) <= since_s
+        )
+
+
 class _Starting(NamedTuple):
     """The first phase of a check: `compose up` is running, or may be repeated.
 
@@ -212,6 +252,7 @@ class Check:
         self._limits = limits
         self._deadline = _Deadline(limits, now_s)
         self._history = _History()
+        self._crash_loops = _CrashLoops(expected.changed, self._history)
         self._phase: _Starting | _Watching = _Starting()
         self.waiting_for = ""
 
@@ -221,13 +262,18 @@ class Check:
         return self._phase
 
     def while_starting(self, observations: Sequence[Observation], now_s: float) -> Failure | None:
-        """Observe the project while `compose up` is still running. Return a failure once the timeout has passed."""
+        """Observe the project while `compose up` is still running. Return a failure if it is no use to wait longer."""
         statuses = self._observe(observations, now_s)
         if self._has_unhealthy_dependency(observations, statuses):
             self._phase = self._starting._replace(has_seen_unhealthy_dependency=True)
         slow = (status for status in statuses if status.activity is _Activity.JOB or status.is_unhealthy)
         self.waiting_for = next((f"Waiting: {status.text}." for status in slow if not status.is_old), "")
-        return self.failure_of_up("has not ended in time") if self._deadline.has_passed else None
+        is_over = self._deadline.has_passed or any(map(self._is_hopeless, statuses))
+        return self.failure_of_up("has not ended in time") if is_over else None
+
+    def _is_hopeless(self, status: _Status) -> bool:
+        since_s = self._deadline.now_s - self._limits.observation_s
+        return not self._limits.is_fixed and self._crash_loops.is_hopeless(status, since_s)
 
     def may_repeat_up(self, observations: Sequence[Observation], now_s: float) -> bool | None:
         """Decide after a failed `compose up` whether to run it again. Return None if it is too early to tell.
@@ -281,7 +327,7 @@ class Check:
         else:
             self.waiting_for = f"Watching the services for {_duration(observation_s)}."
         if worse:
-            if is_late or any(status.is_final for status in worse):
+            if is_late or any(status.is_final or self._is_hopeless(status) for status in worse):
                 return Verdict(self._failure([status for status in self._possible_causes() if not status.is_old]))
             return None
         if now_s - phase.worse_s < observation_s:
@@ -299,6 +345,7 @@ class Check:
         has_job = any(status.activity is _Activity.JOB for status in statuses)
         self._deadline.advance(now_s, has_job=has_job, health_s=health_ns / SECOND_NS)
         self._history.add(observations, statuses, now_s)
+        self._crash_loops.add(observations, statuses, now_s)
         return statuses
 
     def _possible_causes(self) -> list[_Status]:

@@ -139,3 +139,36 @@ def test_a_timeout_replaces_the_deadline_also_for_jobs(tell: Any, service: str, 
         assert ("migrate is still running" in result.message) == bool(exit_code)
 
     tell(story)
+
+
+@pytest.mark.parametrize(
+    ("other", "options", "is_early"),
+    [
+        (PLAIN, {}, True),
+        (Service(behaviour=CRASH, is_healthy=True), {}, True),
+        (Service(is_healthy=False, depends_on={"app": STARTED}), {}, True),
+        (Service(is_healthy=False), {}, False),
+        (PLAIN, {"Timeout": 300 * SECOND_NS}, False),
+    ],
+    ids=["alone", "both crash", "a dependent is unhealthy", "another is unhealthy", "--timeout"],
+)
+def test_a_crash_loop_fails_early_unless_it_may_wait_for_another_service(
+    tell: Any, other: Service, options: Any, is_early: bool
+) -> None:
+    async def story(shop: Shop) -> None:
+        began_at = trio.current_time()
+        result = await shop.upgrade({"app": Service(behaviour=CRASH), "other": other}, **options)
+        assert result.exit_code == 3 and (trio.current_time() - began_at < 60) == is_early
+
+    tell(story, {"app": PLAIN, "other": PLAIN}, dependency_timeout_s=300)
+
+
+def test_a_service_gets_another_start_after_the_one_that_it_may_have_waited_for(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        file = {"app": Service(behaviour=CRASH), "db": replace(WEB, listens={80: 40})}
+        async with shop.upgrading(file, "checking") as result:
+            await trio.sleep(39)
+            shop.overrides[shop.state("app").container_id] = Behaviour()
+        assert result.exit_code == 0, result.output
+
+    tell(story, {"app": PLAIN, "db": WEB}, dependency_timeout_s=300)
