@@ -44,6 +44,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         omissions: The available updates that this run of `docker upgrade` skips, each with the reason.
         has_hooks: One of the `services` has a `pre_start` hook.
         may_roll_back: False with `--no-rollback`.
+        is_online: `--online`: only the changed services are stopped, and the data goes back only if a user says so.
         follows_other_changes: Other clients have replaced containers since the previous upgrade or rollback.
         snapshot_name: The `NAME` in `VOLUME@NAME` of the upgrade's snapshots.
         saved_data: The volumes and folders that get a snapshot.
@@ -53,7 +54,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         paused_services: The services that write to `saved_data`, and are paused for the snapshot instead of being
             stopped.
         killed_services: The services that write to `saved_data`, and were killed because their stop took too long.
-        has_failed: It has failed and was not rolled back.
+        has_failed: It has failed, and was not rolled back, or without its data because it `is_online`.
         is_taken_back: A later rollback has undone this upgrade.
     """
 
@@ -68,6 +69,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     omissions: tuple[Omission, ...] = ()
     has_hooks: bool = False
     may_roll_back: bool = True
+    is_online: bool = False
     follows_other_changes: bool = False
     snapshot_name: str = ""
     saved_data: tuple[str, ...] = ()
@@ -82,6 +84,11 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def container_ids(self) -> set[ContainerID]:
         return {member.container_id for member in self.members}
+
+    @property
+    def stopped_services(self) -> tuple[str, ...]:
+        """The services that `compose stop` is run for."""
+        return tuple(name for name in self.services if name in self.changes or not self.is_online)
 
     @property
     def checked_members(self) -> tuple[Member, ...]:
@@ -436,10 +443,10 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         count: The number of the last upgrade.
         open: The upgrade in progress, until it is kept or its rollback has ended.
         kept: The upgrades that ended as kept and have not been dropped, oldest first. This includes those that a user
-            has rolled back since.
+            has rolled back since, and online upgrades that were rolled back without their data.
         container_ids: The project's containers after the last upgrade that was kept, or after a later rollback of it.
-        unrestored: The number of the upgrade that a user last rolled back, if that rollback restored no data and no
-            upgrade was kept since; otherwise 0.
+        unrestored: The number of the upgrade that a user last rolled back, or of an online upgrade that has failed, if
+            that rollback restored no data and no upgrade was kept since; otherwise 0.
         data_restored_at: When the rollback in progress has exchanged the data, in ns; 0 before that.
         error: Why the last rollback has failed, or "".
         held_versions: The versions that were rolled back, and that `docker upgrade` therefore skips. Only the last
@@ -551,8 +558,10 @@ def _rolled_back(state: UpgradeState, container_ids: tuple[ContainerID, ...]) ->
         held_versions=held_versions[-HELD_VERSIONS_MAX:],
         suspected_versions=rollback.suspected_versions,
     )
-    if state.open is not None:  # The project is as it was, so the kept upgrades are not concerned.
-        return replace(state, open=None)
+    if state.open is not None:
+        if rollback.restore or not state.open.is_online:  # The project is as it was, so nothing needs to be kept.
+            return replace(state, open=None)
+        state = replace(state, open=None, kept=(*state.kept, replace(state.open, has_failed=True)))
     kept = (replace(old, is_taken_back=True) if old.number >= rollback.number else old for old in state.kept)
     unrestored = 0 if rollback.restore else rollback.number
     return replace(state, kept=tuple(kept), container_ids=container_ids, unrestored=unrestored)

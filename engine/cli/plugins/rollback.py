@@ -73,7 +73,8 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
 def _print_plan(project: str, plan: Mapping[str, Any]) -> None:
     upgrade = f"upgrade {plan['Number']}, which began {ago(plan['BeganAt']).lower()}"
     if plan["IsAbort"]:
-        say(f"A rollback of {project} aborts {upgrade}. If the new version has started, the data goes back too.")
+        data = " If the new version has started, the data goes back too." if plan["Restored"] else ""
+        say(f"A rollback of {project} aborts {upgrade}.{data}")
         return
     say(f"A rollback of {project} to before {upgrade}, will:")
     for action in plan["Actions"]:

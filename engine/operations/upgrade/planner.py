@@ -99,9 +99,13 @@ class UpgradePlanner:
         of_services = (state for state in run.plan.containers if service_name(state.config.labels) in run.plan.services)
         return [*of_services, *run.plan.orphans]
 
+    def _must_stop(self, run: Run, state: ContainerState) -> bool:
+        name = service_name(state.config.labels)
+        return name in run.plan.changes or (name in run.plan.services and not run.request.online)
+
     def assignment(self, run: Run) -> Assignment:
         config = self._settings.config
-        stopped = self._replaced(run)
+        stopped = [state for state in self._replaced(run) if self._must_stop(run, state)]
         if not config.can_pause:
             saved = list(map(data_of, run.survey.snapshot_trees))
             stopped += (state for state in run.plan.containers if self._writes(state, saved))
@@ -123,6 +127,7 @@ class UpgradePlanner:
         saved_names = tuple(data.name for data in saved_data)
         absent_names = tuple(tree.source for tree in survey.inventory.trees(Method.SNAPSHOT) if not tree.exists)
         writers = (state for state in plan.containers if state.alive and self._writes(state, saved_data))
+        paused = {service_name(writer.config.labels) for writer in writers if not self._must_stop(run, writer)}
         return Upgrade(
             number=state.count + 1,
             began_at=self._store.clock.now_ns(),
@@ -135,12 +140,13 @@ class UpgradePlanner:
             omissions=tuple(plan.omissions),
             has_hooks=any(request.services[name].hook_images for name in plan.services),
             may_roll_back=not request.no_rollback,
+            is_online=request.online,
             follows_other_changes=not set(state.container_ids).issuperset(member.container_id for member in members),
             snapshot_name=self._snapshots.new_name("upgrade-", (*saved_names, *absent_names)),
             saved_data=saved_names,
             absent_data=absent_names,
             unsaved_data=tuple(entry.name for entry in survey.inventory.unsaved() if entry.is_writable),
-            paused_services=tuple(sorted({service_name(writer.config.labels) for writer in writers} - plan.services)),
+            paused_services=tuple(sorted(paused)),
         )
 
     def _writes(self, state: ContainerState, sources: Collection[Data]) -> bool:

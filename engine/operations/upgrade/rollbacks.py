@@ -36,7 +36,7 @@ from engine.lib.errors import DriverError, Reason, Rejected, prefixed
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.rehearsal import Rehearsed, RollbackRehearsal
-from engine.operations.upgrade.sessions import Session, Sessions
+from engine.operations.upgrade.sessions import Sessions
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.upgrade import targets
 from engine.planning.upgrade.rollback import rollback_of, were_replaced_by_others
@@ -165,10 +165,12 @@ class RollbackOperations:
         session = self._sessions.get(name)
         if state.open and state.rollback is None and session and options.to in (0, state.open.number):
             check_revision(options.revision)
-            result = RollbackResult(
-                state.open, Rehearsed((), (), (), ()), self.snapshots_of(state.open), revision, True
-            )
-            return result if options.dry_run else result._replace(outcome=await self._abort(session))
+            restored = self.snapshots_of(state.open) if options.with_data or not state.open.is_online else []
+            result = RollbackResult(state.open, Rehearsed((), (), (), ()), restored, revision, True)
+            if options.dry_run:
+                return result
+            session.abort(with_data=options.with_data)
+            return result._replace(outcome=await self._outcome(name))
         check_unlocked(state)
         check_revision(options.revision)
         upgrade = self._target(state, options)
@@ -187,10 +189,6 @@ class RollbackOperations:
             request = RequestRollback(project=name, rollback=replace(rollback, warnings=tuple(rehearsed.warnings)))
             await store.log.execute(request, cause=cause, check=lambda: check_revision(revision))
         return result._replace(outcome=await self._outcome(name))
-
-    async def _abort(self, session: Session) -> Outcome:
-        session.abort()
-        return await self._outcome(session.project)
 
     async def _outcome(self, project: str) -> Outcome:
         await self._store.pump.outcome(UPGRADE, project, lambda state: not state.is_locked)
@@ -226,7 +224,9 @@ class RollbackOperations:
             raise Rejected(Reason.CONFLICT, f"{problem}; bring it back, or if that was meant, use --accept-folders")
         lost = set(upgrade.saved_data).difference(snapshot.volume for snapshot in snapshots)
         if options.with_data and (lost or not snapshots):
-            problem = f"its snapshot of {min(lost)} was removed" if lost else "it has saved no data"
+            problem = (
+                f"its snapshot of {min(lost)} was removed" if lost and upgrade.snapshot_at else "it has saved no data"
+            )
             raise Rejected(Reason.CONFLICT, f"{problem}; leave out --with-data")
         restore = [snapshot.reference for snapshot in snapshots if options.with_data and snapshot not in exchanged]
         later = (

@@ -190,21 +190,21 @@ class UpgradeRuns:
         try:
             await send(upgrade)
             await send(f"Updating {messages.described(upgrade.changes)}.")
-            if connected := set(upgrade.services) - upgrade.changes.keys():
+            if connected := set(upgrade.stopped_services) - upgrade.changes.keys():
                 await send(f"Also restarting, for a consistent snapshot: {', '.join(sorted(connected))}.")
-            return await self._follow(session, run, send)
+            return await self._follow(session, run, upgrade, send)
         finally:
             if session.needs_client:
                 session.fail(_CLIENT_GONE)
 
-    async def _follow(self, session: Session, run: Run, send: Send) -> Outcome:
+    async def _follow(self, session: Session, run: Run, upgrade: Upgrade, send: Send) -> Outcome:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
-        services = sorted(run.plan.services)
-        pins = {tag: image for name in services for tag, image in run.plan.images.pins(name).items()}
+        pins = {tag: image for name in upgrade.services for tag, image in run.plan.images.pins(name).items()}
         sent_step, last_status, heartbeat_at = None, "", 0.0
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
             if (step_run := session.step_run) is not None and step_run is not sent_step:
                 sent_step, step = step_run, step_run.step
+                services = upgrade.services if step is Step.UP else upgrade.stopped_services
                 await send(Instruction(step, session.token, services, pins if step is Step.UP else {}))
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status

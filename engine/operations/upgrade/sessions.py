@@ -66,17 +66,21 @@ class Phase(enum.Enum):
     PASSED = enum.auto()
     FAILED = enum.auto()
     ABORTED = enum.auto()
+    ABORTED_WITH_DATA = enum.auto()
 
 
+_ABORTS = (Phase.ABORTED, Phase.ABORTED_WITH_DATA)
+_FAILURES = (Phase.FAILED, *_ABORTS)
 TRANSITIONS: Mapping[Phase, Collection[Phase]] = {
-    Phase.SAVING: (Phase.STOPPING, Phase.SAVED, Phase.FAILED, Phase.ABORTED),
-    Phase.STOPPING: (Phase.SAVING, Phase.FAILED, Phase.ABORTED),
-    Phase.SAVED: (Phase.STARTING, Phase.CHECKING, Phase.FAILED, Phase.ABORTED),
-    Phase.STARTING: (Phase.SAVED, Phase.CHECKING, Phase.FAILED, Phase.ABORTED),
-    Phase.CHECKING: (Phase.PASSED, Phase.FAILED, Phase.ABORTED),
+    Phase.SAVING: (Phase.STOPPING, Phase.SAVED, Phase.FAILED),
+    Phase.STOPPING: (Phase.SAVING, Phase.FAILED),
+    Phase.SAVED: (Phase.STARTING, Phase.CHECKING, Phase.FAILED),
+    Phase.STARTING: (Phase.SAVED, Phase.CHECKING, Phase.FAILED),
+    Phase.CHECKING: (Phase.PASSED, Phase.FAILED),
     Phase.PASSED: (),
-    Phase.FAILED: (Phase.ABORTED,),
+    Phase.FAILED: _ABORTS,
     Phase.ABORTED: (),
+    Phase.ABORTED_WITH_DATA: (),
 }
 """The phases that can follow each one. A failed `compose up` leads back to SAVED, because it may be repeated."""
 _ABORTED = Failure(cause="`docker rollback` has aborted it")
@@ -131,7 +135,7 @@ class Session:
     @property
     def verdict(self) -> Verdict | None:
         """How the upgrade has ended, or None while it goes on."""
-        return self._verdict if self._phase in (Phase.PASSED, Phase.FAILED, Phase.ABORTED) else None
+        return self._verdict if self._phase in (Phase.PASSED, *_FAILURES) else None
 
     @property
     def waiting_for(self) -> str:
@@ -182,12 +186,12 @@ class Session:
     def fail(self, failure: Failure) -> None:
         self.end(Verdict(failure))
 
-    def abort(self) -> None:
+    def abort(self, *, with_data: bool) -> None:
         """Fail the upgrade for `docker rollback`, so that it is rolled back whatever its options say."""
         if self._phase is Phase.PASSED:
             raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} has just passed its check: try again")
         self.fail(_ABORTED)
-        self._enter(Phase.ABORTED)
+        self._enter(Phase.ABORTED_WITH_DATA if with_data else Phase.ABORTED)
 
     async def drain(self) -> None:
         """Wait until the client's last requests have ended, because they may still create or start containers."""
@@ -234,7 +238,7 @@ class Sessions:
 
     def by_token(self, token: str) -> Session:
         for session in self._by_project.values():
-            if session.token == token and session.phase not in (Phase.FAILED, Phase.ABORTED):
+            if session.token == token and session.phase not in _FAILURES:
                 return session
         raise Rejected(Reason.CONFLICT, "the upgrade that this request belongs to has ended")
 

@@ -116,9 +116,11 @@ class UpgradeWorkflow:
         upgrade = state.open
         assert upgrade is not None
         if (session := self._sessions.get(project)) is None:
-            is_unattended = has_run_unattended(upgrade, self._observer.containers(project), self._started_at)
+            containers = self._observer.containers(project)
+            is_unattended = not upgrade.is_online and has_run_unattended(upgrade, containers, self._started_at)
             await self._observer.booted.wait()
-            await self._fail(project, _ENGINE_GONE, _UNATTENDED if is_unattended else _reason_to_stay(upgrade))
+            reason_to_stay = _UNATTENDED if is_unattended else _reason_to_stay(upgrade)
+            await self._fail(project, _ENGINE_GONE, reason_to_stay, with_data=not upgrade.is_online)
             return
         if session.verdict is None:
             await self._attempt(session, upgrade)
@@ -128,8 +130,9 @@ class UpgradeWorkflow:
             await self._keep(project, verdict.unrepaired)
         else:
             await session.drain()
-            is_aborted = session.phase is Phase.ABORTED
-            await self._fail(project, verdict.failure, "" if is_aborted else _reason_to_stay(upgrade))
+            reason_to_stay = _reason_to_stay(upgrade) if session.phase is Phase.FAILED else ""
+            with_data = not upgrade.is_online or session.phase is Phase.ABORTED_WITH_DATA
+            await self._fail(project, verdict.failure, reason_to_stay, with_data=with_data)
         self._sessions.close(session)
 
     # -- the upgrade ---------------------------------------------------------------------------------------------------
@@ -158,7 +161,7 @@ class UpgradeWorkflow:
 
         async def stop_services() -> None:
             with trio.move_on_after(assignment.stop_timeout_s) as waiting:
-                code = await session.run_step(Step.STOP) if upgrade.services else 0
+                code = await session.run_step(Step.STOP) if upgrade.stopped_services else 0
             if waiting.cancelled_caught or code:
                 how = "has not ended in time" if waiting.cancelled_caught else f"has failed with exit code {code}"
                 session.fail(Failure(cause=f"`docker compose stop` {how}", is_interruption=True))
@@ -266,7 +269,7 @@ class UpgradeWorkflow:
             cause=_cause(upgrade),
         )
 
-    async def _fail(self, project: str, failure: Failure, reason_to_stay: str) -> None:
+    async def _fail(self, project: str, failure: Failure, reason_to_stay: str, *, with_data: bool) -> None:
         """Request the rollback of the open upgrade, unless there is a reason to leave a new version that has run."""
         store = self._store
         state = self._state(project)
@@ -293,7 +296,7 @@ class UpgradeWorkflow:
         restore = [
             reference for reference in upgrade.snapshots if reference in saved or store.views.snapshots.ready(reference)
         ]
-        rollback = rollback_of(upgrade, present, restore if has_run else (), upgrade.by, store.views)
+        rollback = rollback_of(upgrade, present, restore if has_run and with_data else (), upgrade.by, store.views)
         keep_as = self._snapshots.new_name("rollback-", rollback.restored_volumes)
         rollback = after_failure(replace(rollback, keep_as=keep_as, may_have_written=has_run), state, failure)
         await store.log.execute(RequestRollback(project=project, rollback=rollback), cause=cause)

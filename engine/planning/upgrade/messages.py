@@ -100,7 +100,7 @@ def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, e
     `reason` is inserted into the message after "was not rolled back". For example, "because of `--no-rollback`" gives
     "The upgrade of shop has failed, and was not rolled back because of `--no-rollback`."
     """
-    with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at else ""
+    with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at and not upgrade.is_online else ""
     return Failure(
         cause=f"The upgrade of {project} has failed, and was not rolled back {reason}. {failure.cause}",
         remedy=f"Repair it, or go back with `docker rollback{with_data} {project}`.",
@@ -130,6 +130,8 @@ def old_version_broken(
     remedy = "Repair it."
     if upgrade and upgrade.saved_data and not state.data_restored_at and not state.open:
         remedy = f"If it needs its old data, run `docker rollback --with-data {state.project}`."
+    elif way_back := _way_back_for_data(state):
+        remedy = f"If it needs its old data, {way_back}"
     breakage = Failure(
         cause=f"{state.project} was rolled back, but the old version does not work. {failure.cause}",
         remedy=remedy,
@@ -191,7 +193,9 @@ def rolled_back(
         result = f"The upgrade of {project} {verb}, and the old version is back"
         data.insert(0, f"{broken} did not work before the upgrade either.")
         advice.append(f"Repair {broken}.")
-    if rollback.may_have_written and upgrade.unsaved_data:
+    if way_back := _way_back_for_data(state):
+        advice.append(f"If a migration is half done, {way_back}")
+    elif rollback.may_have_written and upgrade.unsaved_data:
         advice.append("Check the data that was left out, because the new version could write it.")
     if failure.is_timeout:
         advice.append("If it only needs more time, run `docker upgrade --retry --timeout 1h`.")
@@ -214,6 +218,18 @@ def rolled_back(
         warning=_line(f"{result}: {failure.cause}"),
         reasons=(*outcome.reasons, HELD),
         container_id=next(iter(failure.container_ids), ""),
+    )
+
+
+def _way_back_for_data(state: UpgradeState) -> str:
+    """Return how to restore the data that the rollback of an online upgrade leaves, as the end of a sentence; or ""."""
+    upgrade, rollback = state.open, state.rollback
+    assert rollback is not None
+    if upgrade is None or not upgrade.saved_data or rollback.restore or not rollback.may_have_written:
+        return ""
+    return (
+        f"run `docker rollback --with-data --to {upgrade.number} {state.project}`. "
+        f"That restarts the project, and takes back all that was written since {_utc_second(upgrade.snapshot_at)} UTC."
     )
 
 

@@ -74,8 +74,8 @@ class UpgradePlan:
         selected: The services of the parts that the user has asked for.
         omissions: The reasons why some selected services are not updated.
         left_out: The services of the parts that are not updated as a whole for one of those reasons.
-        services: The services to stop and to pass to `compose up`: those of the parts that change. Services that a
-            user has stopped, and those that depend on them, are neither here nor in `left_out`.
+        services: The services to pass to `compose up`: those of the parts that change. Services that a user has
+            stopped, and those that depend on them, are neither here nor in `left_out`.
         orphans: The containers to remove, because their services are no longer in the file.
         changes: What changes, by service. If it is empty, the run stops and starts nothing.
     """

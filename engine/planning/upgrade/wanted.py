@@ -48,6 +48,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     retry: bool = False
     remove_orphans: bool = False
     no_rollback: bool = False
+    online: bool = False
     dry_run: bool = False
     timeout: _Duration = 0
     min_age: _Duration = 0
