@@ -20,6 +20,7 @@ from engine.api.serializers.times import rfc3339_nano
 from engine.api.upgrade_gate import TOKEN_HEADER
 from engine.lib.errors import Reason, Rejected
 from engine.operations.swarm.access import SwarmAccess
+from engine.operations.upgrade.locks import RunLock
 from engine.operations.upgrade.rollbacks import RollbackOperations, RollbackOptions
 from engine.operations.upgrade.runs import Instruction, Message, UpgradeRuns
 from engine.planning.upgrade.targets import default_target
@@ -34,6 +35,15 @@ def blueprint(runs: UpgradeRuns, rollbacks: RollbackOperations, swarm: SwarmAcce
 
 
 def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
+    @routes.post("/upgrades/<name>/lock")
+    async def lock(name: str) -> Response:
+        return await progress_stream(lambda emit: runs.locks.hold(name, lambda message: emit(_message(message))))
+
+    @routes.post("/upgrades/<name>/heartbeat")
+    async def heartbeat(name: str) -> Response:
+        runs.locks.renew(name, Query.of(request).text("lock"))
+        return empty()
+
     @routes.post("/upgrades/<name>/plan")
     async def plan(name: str) -> Response:
         body = await decode_body(request, UpgradeRequest)
@@ -131,6 +141,8 @@ def _message(message: Message) -> dict[str, object]:
             return {}
         case str():
             return {"Status": message}
+        case RunLock():
+            return {"Lock": message.lock_id}
         case Upgrade():
             return {"Number": message.number}
         case Instruction():

@@ -6,7 +6,6 @@ takes the snapshot, checks the result and rolls back.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import subprocess
@@ -14,10 +13,10 @@ import sys
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
@@ -25,11 +24,12 @@ from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder
+from engine.cli.plugins.projects import duration_of, first_containers, projects_in_folder
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
 """How long an engine that has gone during the upgrade may take to come back."""
+HEARTBEAT_S = 5
 ERROR_LENGTH_MAX = 300
 BROKEN = 4
 """The exit code for a project that may not work."""
@@ -37,6 +37,11 @@ _COMMANDS = {
     "stop": ("stop",),
     "up": ("up", "--detach", "--no-deps", "--no-build", "--pull=never", "--remove-orphans=false"),
 }
+
+
+class _Lock(NamedTuple):
+    lock_id: str
+    has_waited: bool
 
 
 class _Run:
@@ -55,10 +60,14 @@ class _Run:
         self.has_begun = False
         self._is_applied = False
 
-    def upgrade(self) -> Any:
+    def upgrade(self, lock: _Lock) -> Any:
         """Return the outcome."""
         arguments = self._arguments
-        request = self._request()
+        if lock.has_waited:
+            self._model = self._compose.model()
+            if self._model["name"] != self.name:
+                raise CommandError(f"The Compose file no longer names the project {self.name}. Try again.")
+        request = self._request() | {"Lock": lock.lock_id}
         preview = self._client.post_json(_path(self.name, "plan"), request)
         if preview["Selected"] and (arguments.dry_run or request["MinAge"]):
             say(f"Asking the registries about the images of {self.name}.")
@@ -201,22 +210,27 @@ class _Run:
             with suppress(ConnectionLostError):
                 return self._client.json("GET", _path(self.name, "outcome"))
             time.sleep(1)
-        say(f"The engine does not answer. It ends the upgrade at its next start; see `docker why {self.name}` then.")
-        raise SystemExit(BROKEN)
+        line = f"The engine does not answer. It ends the upgrade at its next start; see `docker why {self.name}` then."
+        return {"ExitCode": BROKEN, "Lines": [line], "Details": []}
+
+
+def upgrade_project(client: Client, arguments: Namespace) -> Any:
+    """Run `docker upgrade` for one project, and return its outcome. Raises CommandError."""
+    run = None
+    try:
+        run = _Run(client, Compose(client, arguments), arguments)
+        with _locked(client, run.name) as lock:
+            return run.upgrade(lock)
+    except (CommandError, KeyboardInterrupt) as error:
+        if not (arguments.dry_run or (run and run.has_begun)):
+            _record_failure(client, run, arguments, str(error).partition("\n")[0] or "`docker upgrade` was interrupted")
+        raise
 
 
 def _run(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # Child processes inherit that.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    run = None
-    try:
-        _lock(folder_of(arguments))
-        run = _Run(client, Compose(client, arguments), arguments)
-        outcome = run.upgrade()
-    except (CommandError, KeyboardInterrupt) as error:
-        if not (arguments.dry_run or (run and run.has_begun)):
-            _record_failure(client, run, arguments, str(error).partition("\n")[0] or "`docker upgrade` was interrupted")
-        raise
+    outcome = upgrade_project(client, arguments)
     print_outcome(outcome)
     raise SystemExit(outcome["ExitCode"])
 
@@ -238,15 +252,38 @@ def _error_of(command: Sequence[str]) -> str:
     return lines[-1].removeprefix("Error response from daemon: ")[:ERROR_LENGTH_MAX]
 
 
-def _lock(folder: str) -> None:
-    """Wait for any other `docker upgrade` in this folder, and keep the next one out until this process ends."""
-    with suppress(OSError):  # The project may be remote, or on a share that cannot lock a folder.
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            say(f"Waiting for another `docker upgrade` in {folder}.")
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+@contextmanager
+def _locked(client: Client, project: str) -> Iterator[_Lock]:
+    """Wait for any other `docker upgrade` of a project, and tell the engine during the block that this one is alive."""
+    messages = client.messages("POST", _path(project, "lock"))
+    has_waited = False
+    for message in messages:
+        if "Status" in message:
+            say(message["Status"])
+            has_waited = True
+        elif "Lock" in message:
+            break
+    else:
+        raise ConnectionLostError("The connection to the engine was lost.")
+    lock = _Lock(message["Lock"], has_waited)
+    has_ended = threading.Event()
+
+    def send_heartbeats() -> None:
+        due_at = time.monotonic() + HEARTBEAT_S
+        with suppress(CommandError, OSError), closing(messages):  # The next request of the run reports the error.
+            for _ping in messages:
+                if has_ended.is_set():
+                    return
+                if time.monotonic() >= due_at:
+                    with suppress(ConnectionLostError):
+                        client.json("POST", _path(project, "heartbeat"), {"lock": lock.lock_id})
+                    due_at = time.monotonic() + HEARTBEAT_S
+
+    threading.Thread(target=send_heartbeats, daemon=True).start()
+    try:
+        yield lock
+    finally:
+        has_ended.set()
 
 
 def _record_failure(client: Client, run: _Run | None, arguments: Namespace, failure: str) -> None:

@@ -23,6 +23,7 @@ from engine.eventlog.store import StateStore
 from engine.formats.project.listing import describe
 from engine.lib.errors import Reason, Rejected
 from engine.operations.image.delete import ImageRemovals
+from engine.operations.upgrade.locks import PING_S, RunLock, RunLocks
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.planner import Run, UpgradePlanner
 from engine.operations.upgrade.sessions import Session, Sessions, Step
@@ -32,8 +33,6 @@ from engine.planning.upgrade.tags import Answer
 from engine.planning.upgrade.wanted import UpgradeRequest
 
 POLL_S = 0.05
-HEARTBEAT_S = 1.0
-"""A connection whose client is gone may only end when something is written to it."""
 _CLIENT_GONE = Failure(cause="`docker upgrade` was ended, or has lost its connection", is_interruption=True)
 
 
@@ -72,13 +71,17 @@ class Instruction(NamedTuple):
     pins: Mapping[str, str]
 
 
-Message = str | Upgrade | Instruction | Outcome | None
-"""A sentence for the user, the upgrade that has begun, a command to run, the result, or a heartbeat."""
+Message = str | RunLock | Upgrade | Instruction | Outcome | None
+"""A sentence for the user, the client's lock, the upgrade that has begun, a command to run, the result, or a ping."""
 Send = Callable[[Message], Awaitable[None]]
 
 
 class UpgradeRuns:
-    """The requests of `docker upgrade`, by the name of a project. Methods raise Rejected and DriverError."""
+    """The requests of `docker upgrade`, by the name of a project. Methods raise Rejected and DriverError.
+
+    Attributes:
+        locks: Makes the runs for one project wait for each other.
+    """
 
     def __init__(
         self,
@@ -95,6 +98,7 @@ class UpgradeRuns:
         self._sessions = sessions
         self._tags = tags
         self._image_removals = image_removals
+        self.locks = RunLocks(store)
 
     async def preview(
         self, project: str, request: UpgradeRequest, credentials: Mapping[str, Credentials] | None, cause: Cause
@@ -128,12 +132,23 @@ class UpgradeRuns:
         """Upgrade a Compose project if its containers differ from the services in the request.
 
         `send` passes progress and instructions to the client, and last the outcome. If this is cancelled before
-        `compose up` has ended, the upgrade fails, and is normally rolled back.
+        `compose up` has ended, the upgrade fails, and is normally rolled back. That also happens if the client has a
+        lock, and its heartbeats end. The lock is released at the end.
         """
+        lock = self.locks.renew(project, request.lock) if request.lock else None
+        try:
+            outcome = await self._run(project, request, lock, send, cause)
+        finally:
+            if lock is not None:
+                self.locks.release(project, lock)
+        await send(outcome)
+
+    async def _run(
+        self, project: str, request: UpgradeRequest, lock: RunLock | None, send: Send, cause: Cause
+    ) -> Outcome:
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
-            await send(Outcome(lines=(f"Nothing was done, because {project} has no containers.",)))
-            return
+            return Outcome(lines=(f"Nothing was done, because {project} has no containers.",))
         if run.plan.changes and not request.dry_run:
             await self._observer.settle(project, send)
             run = await self._planner.plan(project, request)
@@ -149,22 +164,19 @@ class UpgradeRuns:
         if request.dry_run:
             changes = {} if refusals else plan.changes
             reasons = (*refusals, *plan.omissions)
-            await send(
-                await self._report(project, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
-            )
-            return
+            return await self._report(project, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
         await self._note_images(project, plan.pulled_or_replaced(), cause)
         if plan.changes and not refusals:
-            outcome = await self._upgrade(run, send, cause)
+            outcome = await self._upgrade(run, lock, send, cause)
         else:
             has_moved_tags = not request.min_age and any(map(plan.images.pulled, plan.selected))
             outcome = messages.without_upgrade(run.state, plan.omissions, refusals, has_moved_tags=has_moved_tags)
             await self._report(project, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)
-        await send(outcome)
+        return outcome
 
-    async def _upgrade(self, run: Run, send: Send, cause: Cause) -> Outcome:
+    async def _upgrade(self, run: Run, lock: RunLock | None, send: Send, cause: Cause) -> Outcome:
         store = self._store
         project = run.state.project
         upgrade = self._planner.upgrade(run, await self._observer.members(project), cause)
@@ -192,16 +204,18 @@ class UpgradeRuns:
             await send(f"Updating {messages.described(upgrade.changes)}.")
             if connected := set(upgrade.stopped_services) - upgrade.changes.keys():
                 await send(f"Also restarting, for a consistent snapshot: {', '.join(sorted(connected))}.")
-            return await self._follow(session, run, upgrade, send)
+            return await self._follow(session, run, upgrade, lock, send)
         finally:
             if session.needs_client:
                 session.fail(_CLIENT_GONE)
 
-    async def _follow(self, session: Session, run: Run, upgrade: Upgrade, send: Send) -> Outcome:
+    async def _follow(self, session: Session, run: Run, upgrade: Upgrade, lock: RunLock | None, send: Send) -> Outcome:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
         pins = {tag: image for name in upgrade.services for tag, image in run.plan.images.pins(name).items()}
-        sent_step, last_status, heartbeat_at = None, "", 0.0
+        sent_step, last_status, ping_at = None, "", 0.0
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
+            if lock is not None and lock.is_silent and session.needs_client:
+                session.fail(_CLIENT_GONE)
             if (step_run := session.step_run) is not None and step_run is not sent_step:
                 sent_step, step = step_run, step_run.step
                 services = upgrade.services if step is Step.UP else upgrade.stopped_services
@@ -209,8 +223,8 @@ class UpgradeRuns:
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status
                 await send(status)
-            elif trio.current_time() >= heartbeat_at:
-                heartbeat_at = trio.current_time() + HEARTBEAT_S
+            elif trio.current_time() >= ping_at:
+                ping_at = trio.current_time() + PING_S
                 await send(None)
             await trio.sleep(POLL_S)
         return state.outcome

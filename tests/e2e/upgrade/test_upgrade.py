@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import signal
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from engine.lib.clock import SECOND_NS
-from tests.support.engine import COMMAND_S
+from tests.support.engine import COMMAND_S, UnixConnection
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.upgrade.site import (
     DATABASE,
@@ -328,11 +328,17 @@ def test_an_upgrade_waits_for_another_and_leaves_inactive_profiles_alone(deploy:
     app = service(depends_on={"search": {"condition": "service_started", "required": False}})
     site = deploy({"app": app, "search": service(profiles=["search"]), "admin": service()})
     site.services["admin"] |= {"profiles": ["tools"], "environment": ["VERSION=2"]}
-    descriptor = os.open(site.folder, os.O_RDONLY)
-    fcntl.flock(descriptor, fcntl.LOCK_EX)
-    with site.upgrading(0, "--remove-orphans"):
-        site.engine.wait_for(lambda: "Waiting for another" in site.output, COMMAND_S)
-        os.close(descriptor)
+    with closing(UnixConnection(str(site.engine.socket))) as other:
+        other.request("POST", "/upgrades/shop/lock")
+        response = other.getresponse()
+        assert b"Lock" in response.readline()
+        site.app["environment"] = ["VERSION=2"]
+        with site.upgrading(0, "--remove-orphans"):
+            site.engine.wait_for(lambda: "Waiting for another" in site.output, COMMAND_S)
+            del site.app["environment"]
+            site.write()
+            response.close()
+            other.close()
     assert "left as they are: admin" in site.output and "up to date" in site.output
 
 
