@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
-from engine.aggregates.values.upgrade import Baseline, Failure, Member, Omission, Outcome, Sighting, Version
+from engine.aggregates.values.upgrade import Baseline, Failure, Member, Omission, Outcome, Sighting, TagMove, Version
 from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.errors import Reason, Rejected
 
@@ -41,6 +41,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             containers.
         changes: What changes, by service, such as `1.2 to 1.3`.
         versions: The new versions of the services whose own settings or images change.
+        tag_moves: The tags under which the `services` get other images.
         omissions: The available updates that this run of `docker upgrade` skips, each with the reason.
         has_hooks: One of the `services` has a `pre_start` hook.
         may_roll_back: False with `--no-rollback`.
@@ -66,6 +67,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replicas: Mapping[str, int] = {}
     changes: Mapping[str, str] = {}
     versions: tuple[Version, ...] = ()
+    tag_moves: tuple[TagMove, ...] = ()
     omissions: tuple[Omission, ...] = ()
     has_hooks: bool = False
     may_roll_back: bool = True
@@ -218,8 +220,11 @@ class SetBreakage(UpgradeCommand, frozen=True, kw_only=True):
 
 
 class NoteImages(UpgradeCommand, frozen=True, kw_only=True):
-    tags: Mapping[str, Sighting]
-    images: tuple[ImageID, ...]
+    """Change the given fields of the last `ImagesNoted`."""
+
+    tags: Mapping[str, Sighting] | None = None
+    images: tuple[ImageID, ...] | None = None
+    set_aside: tuple[TagMove, ...] | None = None
 
 
 class HoldVersions(UpgradeCommand, frozen=True, kw_only=True):
@@ -333,11 +338,13 @@ class ImagesNoted(Event, frozen=True, kw_only=True):
     Attributes:
         tags: The digest that the registry last returned for each tag, by the tag's name in the Compose file.
         images: The images that `docker upgrade` has pulled or replaced so far, and that still exist.
+        set_aside: The tags that were put back, and whose new image no registry has, such as a built one.
     """
 
     NAME: ClassVar[str] = "upgrade.images_noted"
     tags: Mapping[str, Sighting] = {}
     images: tuple[ImageID, ...] = ()
+    set_aside: tuple[TagMove, ...] = ()
 
 
 class VersionsHeld(Event, frozen=True, kw_only=True):
@@ -608,7 +615,11 @@ def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ..
         case SetBreakage():
             return () if command.breakage == state.breakage else (BreakageChanged(breakage=command.breakage),)
         case NoteImages():
-            noted = ImagesNoted(tags=command.tags, images=command.images)
+            noted = ImagesNoted(
+                tags=state.noted.tags if command.tags is None else command.tags,
+                images=state.noted.images if command.images is None else command.images,
+                set_aside=state.noted.set_aside if command.set_aside is None else command.set_aside,
+            )
             return () if noted == state.noted else (noted,)
         case HoldVersions():
             return (VersionsHeld(versions=command.versions),) if state.status is S.ABSENT else ()

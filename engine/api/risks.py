@@ -116,8 +116,8 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "exec.kill drift.check upgrade.lock upgrade.heartbeat upgrade.plan upgrade.continue upgrade.report "
-        "backup.report backup.restore backup.finish "
+        "exec.kill drift.check upgrade.lock upgrade.heartbeat upgrade.plan upgrade.built "
+        "upgrade.continue upgrade.report backup.report backup.restore backup.finish "
         "supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),

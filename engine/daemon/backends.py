@@ -43,7 +43,7 @@ from engine.operations.upgrade.planner import UpgradePlanner
 from engine.operations.upgrade.rehearsal import RollbackRehearsal
 from engine.operations.upgrade.rollbacks import RollbackOperations
 from engine.operations.upgrade.runs import UpgradeRuns
-from engine.operations.upgrade.tags import TagChecks
+from engine.operations.upgrade.tags import LocalTags, TagChecks
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.reactors.container.files.trees import ContainerTrees
 from engine.reactors.container.output.console import Consoles
@@ -145,7 +145,7 @@ def _upgrades_and_rollbacks(
     tags = TagChecks(store, images.queries, images.enforcer)
     removals = ImageRemovals(store, images, reactors.retention, reactors.dry_runs)
     return (
-        UpgradeRuns(store, planner, observer, sessions, tags, removals),
+        UpgradeRuns(store, planner, observer, sessions, tags, LocalTags(store, images.registrar), removals),
         RollbackOperations(store, observer, sessions, rehearsal, undo, snapshots),
     )
 

@@ -47,6 +47,7 @@ from engine.operations.upgrade.legacy import end_deployments
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.rollback_workflow import RollbackWorkflow
 from engine.operations.upgrade.sessions import Sessions
+from engine.operations.upgrade.tags import LocalTags
 from engine.operations.upgrade.workflow import UpgradeWorkflow
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.image.reactor import ImageReactor
@@ -294,9 +295,10 @@ class Reactors:
         self.project_observer = observer = ProjectObserver(
             store, settings, drivers.meter, drivers.process_table, booted
         )
-        rollbacks = RollbackWorkflow(store, observer, containers, networks, undo, snapshots)
+        tags = LocalTags(store, self.images.registrar)
+        rollbacks = RollbackWorkflow(store, observer, containers, networks, undo, snapshots, tags)
         self._upgrade_workflow = UpgradeWorkflow(
-            store, self.upgrade_sessions, observer, containers, snapshots, rollbacks
+            store, self.upgrade_sessions, observer, containers, snapshots, rollbacks, tags
         )
 
     def _other_processes(self) -> tuple[str, ...]:

@@ -99,6 +99,20 @@ class Version(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return (self.service, self.settings, self.images) == (other.service, other.settings, other.images)
 
 
+class TagMove(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The two images of a tag: the one that a project ran under it, and the one that an upgrade deploys.
+
+    Attributes:
+        tag: The tag's canonical name, such as `docker.io/library/redis:7`.
+        is_pulled: The new image is what the tag's registry has, so a later run finds it there.
+    """
+
+    tag: str
+    old: ImageID
+    new: ImageID
+    is_pulled: bool = False
+
+
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
     """The digest to which an image tag pointed in its registry, when the engine last checked for updates.
 

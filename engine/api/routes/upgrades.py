@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import assert_never
 
+import msgspec
 from quart import Blueprint, Response
 
 from engine.aggregates.snapshot import SnapshotState
@@ -25,6 +26,10 @@ from engine.operations.upgrade.rollbacks import RollbackOperations, RollbackOpti
 from engine.operations.upgrade.runs import Instruction, Message, UpgradeRuns
 from engine.planning.upgrade.targets import default_target
 from engine.planning.upgrade.wanted import UpgradeRequest
+
+
+class _Built(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    images: tuple[str, ...] = ()
 
 
 def blueprint(runs: UpgradeRuns, rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
@@ -49,6 +54,11 @@ def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
         body = await decode_body(request, UpgradeRequest)
         credentials = credentials_by_registry(request) if Query.of(request).flag("ask") else None
         return json_response(await runs.preview(name, body, credentials, cause_of(request)))
+
+    @routes.post("/upgrades/<name>/built")
+    async def built(name: str) -> Response:
+        names = await decode_body(request, _Built)
+        return json_response(await runs.local_tags.set_builds_aside(name, names.images, cause_of(request)))
 
     @routes.post("/upgrades/<name>/run")
     async def run(name: str) -> Response:
@@ -146,7 +156,7 @@ def _message(message: Message) -> dict[str, object]:
         case Upgrade():
             return {"Number": message.number}
         case Instruction():
-            return {"Step": message.step, "Token": message.token, "Services": message.services, "Pins": message.pins}
+            return {"Step": message.step, "Token": message.token, "Services": message.services}
         case Outcome():
             return {"Outcome": _outcome(message)}
         case _:

@@ -29,10 +29,10 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, A
     return {
         name: {
             "Hash": "" if gets_settings_at_up(service) else hashes.get(name, ""),
-            "Image": _image(model, name),
+            "Image": image_of(model, name),
             "Replicas": 0 if name in providers else _replicas(service),
             "MountedImages": _mounted_images(service),
-            "HookImages": [hook.get("image") or _image(model, name) for hook in service.get("pre_start", ())],
+            "HookImages": [hook.get("image") or image_of(model, name) for hook in service.get("pre_start", ())],
             "Mounts": _mounts(service, model.get("volumes", {})),
             "Networks": list(service.get("networks") or ()),
             "DependsOn": {other: need.get("condition", "") for other, need in service.get("depends_on", {}).items()},
@@ -59,12 +59,6 @@ def namespace_overrides(model: Mapping[str, Any], container_ids: Mapping[str, st
         if settings := {key: f"container:{container_ids[owner]}" for key, owner in owners if owner in container_ids}:
             overrides[name] = settings
     return overrides
-
-
-def services_to_pull(model: Mapping[str, Any]) -> list[str]:
-    """Return the services that have an image to pull. `--ignore-buildable` misses those that another one builds."""
-    built = _built_images(model)
-    return [name for name, service in model["services"].items() if any(_pulls(service, built).values())]
 
 
 def pulled_or_built(model: Mapping[str, Any]) -> list[str]:
@@ -109,10 +103,10 @@ def external_names(model: Mapping[str, Any], kind: str) -> list[str]:
 
 
 def _built_images(model: Mapping[str, Any]) -> set[str]:
-    return {_short(_image(model, name)) for name, service in model["services"].items() if "build" in service}
+    return {_short(image_of(model, name)) for name, service in model["services"].items() if "build" in service}
 
 
-def _image(model: Mapping[str, Any], name: str) -> str:
+def image_of(model: Mapping[str, Any], name: str) -> str:
     return str(model["services"][name].get("image", f"{model['name']}-{name}"))
 
 

@@ -69,18 +69,16 @@ class _Run:
                 raise CommandError(f"The Compose file no longer names the project {self.name}. Try again.")
         request = self._request() | {"Lock": lock.lock_id}
         preview = self._client.post_json(_path(self.name, "plan"), request)
-        if preview["Selected"] and (arguments.dry_run or request["MinAge"]):
+        if not arguments.dry_run:
+            request |= self._build(preview["Selected"], preview["Missing"], may_pull=not request["MinAge"])
+        if preview["Registries"]:
             say(f"Asking the registries about the images of {self.name}.")
             preview = self._client.post_json(_path(self.name, "plan"), request, {"ask": True}, preview["Registries"])
             request["Answers"] = preview["Answers"]
-            for error in preview["Errors"]:
-                say(error)
-        if not arguments.dry_run:
-            failed = self._pull_pinned(preview["Pins"]) if request["MinAge"] else self._pull(preview["Selected"])
-            request["FailedPulls"] = failed
-            request["FailedBuilds"] = self._build(
-                preview["Selected"], preview["Missing"], may_pull=not request["MinAge"]
-            )
+            for image, error in preview["Errors"].items():
+                say(f"{image}: {error}")
+            if not arguments.dry_run:
+                request["FailedPulls"] = _errors_by_service(request, preview["Errors"]) | self._pull(preview["Pulls"])
         try:
             return self._follow(request)
         except (ConnectionLostError, KeyboardInterrupt) as error:
@@ -102,9 +100,15 @@ class _Run:
         if arguments.min_age and (ambiguous := compose_model.pulled_or_built(model)):
             problem = f"--min-age cannot tell the age of {ambiguous[0]}, which has both `image` and `build`"
             raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
+        if arguments.pull not in ("", "missing"):
+            raise CommandError(f"--pull has only the value `missing`: {arguments.pull}")
         overrides = compose_model.namespace_overrides(model, first_containers(self._client, self.name))
+        wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
+        if arguments.pull == "missing":
+            for service in wanted.values():
+                service |= {"Refreshed": [], "Required": [*service["Refreshed"], *service["Required"]]}
         return {
-            "Services": compose_model.services(model, self._compose.hashes(self.name, overrides)),
+            "Services": wanted,
             "Networks": compose_model.network_hashes(model),
             "Inactive": self._compose.inactive_services(model),
             "Files": [os.path.abspath(path) for path in arguments.file],
@@ -118,38 +122,25 @@ class _Run:
             "MinAge": duration_of("--min-age", arguments.min_age),
         }
 
-    def _pull(self, selected: Collection[str]) -> dict[str, str]:
-        """Pull the images of these services, and return the error of each service for which that has failed."""
-        services = [name for name in compose_model.services_to_pull(self._model) if name in selected]
-        if not services:
-            return {}
-        say(f"Pulling the images of {self.name}.")
-        pull = ("pull", "--ignore-buildable")
-        if not self._compose.run(*pull, *(() if sys.stderr.isatty() else ("--quiet",)), *services):
-            return {}
-        # Compose gives up at the first failure, and its exit code does not say which one that was.
-        return {name: error for name in services if (error := _error_of(self._compose.command(*pull, "--quiet", name)))}
-
-    def _pull_pinned(self, pins: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
-        """Like `_pull`, by the digests that the engine has judged. That moves no tag."""
+    def _pull(self, images_by_service: Mapping[str, Sequence[str]]) -> dict[str, str]:
+        """Pull images by their digests, which moves no tag. Return the error of each service for which that fails."""
         pull = cache(self._pull_image)
         services = self._model["services"]
         return {
             name: error
-            for name in pins
-            for image in pins[name].values()
+            for name, images in images_by_service.items()
+            for image in images
             if (error := pull(image, services[name].get("platform", "")))
         }
 
     def _pull_image(self, image: str, platform: str) -> str:
         """Return the error, or ""."""
-        return _error_of(
-            [*self._client.docker, "pull", "--quiet", *(("--platform", platform) if platform else ()), image]
-        )
+        say(f"Pulling {image.partition('@')[0]}.")
+        return _error_of([*self._client.docker, "pull", *(("--platform", platform) if platform else ()), image])
 
-    def _build(self, selected: Collection[str], missing: Collection[str], *, may_pull: bool) -> list[str]:
-        """Build what `compose up` would build, or with `--build` all. Return the services for which that has failed."""
-        failed, unbuilt = [], []
+    def _build(self, selected: Collection[str], missing: Collection[str], *, may_pull: bool) -> dict[str, object]:
+        """Build what `compose up` would build, or with `--build` all. Return the fields of the request that say so."""
+        wanted, unbuilt = [], []
         for name, service in self._model["services"].items():
             if name not in selected or "build" not in service:
                 continue
@@ -160,11 +151,17 @@ class _Run:
                 is_pullable = may_pull and "image" in service and service.get("pull_policy") != "never"
                 if is_pullable and not self._pull_image(service["image"], service.get("platform", "")):
                     continue
-            if self._compose.run("build", name):
-                failed.append(name)
+            wanted.append(name)
         if unbuilt:
             say(f"Not built again, because that needs --build: {', '.join(unbuilt)}.")
-        return failed
+        if not wanted:
+            return {}
+        try:
+            failed = [name for name in wanted if self._compose.run("build", name)]
+        finally:  # The tags go back only now, because one image may be built from another.
+            images = [compose_model.image_of(self._model, name) for name in wanted]
+            built = self._client.post_json(_path(self.name, "built"), {"Images": images})
+        return {"FailedBuilds": failed, "Built": built}
 
     def _follow(self, request: Mapping[str, object]) -> Any:
         """Run the upgrade. Compose runs in a thread, because the engine may end the upgrade meanwhile."""
@@ -191,11 +188,7 @@ class _Run:
         headers = {TOKEN_HEADER: instruction["Token"]}
         code = FAILED
         try:
-            # The tags are set last, because another project's pull may move them.
-            if not any(
-                _docker(self._client, "tag", image, tag) for tag, image in instruction["Pins"].items() if "@" not in tag
-            ):
-                code = self._compose.run_detached([*_COMMANDS[instruction["Step"]], *instruction["Services"]], headers)
+            code = self._compose.run_detached([*_COMMANDS[instruction["Step"]], *instruction["Services"]], headers)
         except (OSError, ValueError) as error:
             say(f"Compose cannot be run: {error}")
         # If the engine does not take the code, it has ended the upgrade, and the main thread learns why.
@@ -235,15 +228,19 @@ def _run(client: Client, arguments: Namespace) -> None:
     raise SystemExit(outcome["ExitCode"])
 
 
-def _docker(client: Client, *words: str) -> int:
-    return subprocess.run([*client.docker, *words], stdout=subprocess.DEVNULL, check=False).returncode
+def _errors_by_service(request: Mapping[str, Any], errors_by_image: Mapping[str, str]) -> dict[str, str]:
+    return {
+        name: errors_by_image[image][:ERROR_LENGTH_MAX]
+        for name, service in request["Services"].items()
+        for image in (*service["Refreshed"], *service["Required"])
+        if image in errors_by_image
+    }
 
 
 def _error_of(command: Sequence[str]) -> str:
     """Run a command. If it fails, print its errors and return the last line of them; otherwise return ""."""
-    done = subprocess.run(
-        command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, errors="replace", check=False
-    )
+    progress = None if sys.stdout.isatty() else subprocess.DEVNULL
+    done = subprocess.run(command, stdout=progress, stderr=subprocess.PIPE, text=True, errors="replace", check=False)
     if not done.returncode:
         return ""
     lines = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
@@ -305,6 +302,7 @@ PLUGIN = Command(
         Argument("service", "update only these services, and those that are connected to them", "SERVICE", "*"),
         *PROJECT_OPTIONS,
         Argument("--build", "build all images that the Compose file builds"),
+        Argument("--pull", "`missing`: pull only the images that are not on the host", "POLICY"),
         Argument("--timeout", "how long the new version may take to work, such as 1h", "DURATION"),
         Argument("--online", "stop only the services that change, and never take the data back after a failure"),
         Argument("--no-rollback", "leave a failed upgrade in place"),

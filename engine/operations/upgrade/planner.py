@@ -116,6 +116,7 @@ class UpgradePlanner:
             left_out=run.survey.left_out,
             stopped_ids={state.container_id for state in stopped},
             orphan_ids=[state.container_id for state in run.plan.orphans],
+            tags=run.plan.images.tags_to_set(run.plan.services),
             stop_timeout_s=limits.timeout_s + sum(EXTENSION_S_MAX if seconds < 0 else seconds for seconds in grace_s),
             timeout_ns=run.request.timeout,
         )
@@ -137,6 +138,7 @@ class UpgradePlanner:
             replicas=plan.replicas(),
             changes=plan.changes,
             versions=plan.versions(),
+            tag_moves=plan.tag_moves(),
             omissions=tuple(plan.omissions),
             has_hooks=any(request.services[name].hook_images for name in plan.services),
             may_roll_back=not request.no_rollback,

@@ -26,6 +26,7 @@ from engine.aggregates.upgrade import (
     ROLLBACK_ACTOR,
     AbortRollback,
     EndRollback,
+    NoteImages,
     ReportDataRolledBack,
     ReportOutcome,
     Rollback,
@@ -45,11 +46,12 @@ from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.upgrade.observer import ProjectObserver
+from engine.operations.upgrade.tags import LocalTags
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.start_order import DependencyGraph
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import mounts_only_above
-from engine.planning.upgrade import messages, steps
+from engine.planning.upgrade import local_tags, messages, steps
 from engine.planning.upgrade.check import Expectation
 from engine.planning.upgrade.members import Observation, hooks_of
 from engine.planning.upgrade.rollback import other_writers
@@ -73,6 +75,7 @@ class RollbackWorkflow:
         networks: NetworkOperations,
         undo: UndoOperations,
         snapshots: SnapshotOperations,
+        tags: LocalTags,
     ) -> None:
         self._store = store
         self._observer = observer
@@ -80,6 +83,7 @@ class RollbackWorkflow:
         self._networks = networks
         self._undo = undo
         self._snapshots = snapshots
+        self._tags = tags
 
     async def perform(self, state: UpgradeState) -> None:
         """Carry out the next phase of a project's rollback. After a DriverError, call it again.
@@ -168,6 +172,7 @@ class RollbackWorkflow:
         """Start all that can start, and end the rollback. Undoing it now would bring the damaged data back."""
         views = self._store.views
         upgrade = state.numbered(rollback.number)
+        await self._tags.roll_back(state, _cause(rollback))
         errors = await self.start_in_order(self._to_start(rollback.wanted), _cause(rollback))
         checked = [member for member in rollback.wanted if upgrade is None or member.service in upgrade.replicas]
         check = self._observer.new_check(Expectation.unchanged(checked))
@@ -182,20 +187,23 @@ class RollbackWorkflow:
             notes.append(
                 f"The data as it was before this rollback is in the snapshot @{rollback.keep_as} for seven days."
             )
-        others = other_writers(state, views)
+        exposed = local_tags.exposed_after_rollback(state, views.images)
+        facts = messages.RollbackFacts((*errors, *notes), other_writers(state, views), exposed)
         if failure is not None:
-            await self._end(state, *messages.old_version_broken(state, failure, checked, (*errors, *notes), others))
+            await self._end(state, *messages.old_version_broken(state, failure, checked, facts))
         else:  # After a failed upgrade, the project is as it was, and so is any earlier error.
             breakage = state.breakage if state.open else None
-            await self._end(state, messages.rolled_back(state, breakage, (*errors, *notes), others), breakage)
+            await self._end(state, messages.rolled_back(state, breakage, facts), breakage)
 
     async def _end(self, state: UpgradeState, outcome: Outcome, breakage: Failure | None) -> None:
         project = state.project
         assert state.rollback is not None
+        moves = (*state.noted.set_aside, *local_tags.undone_moves(state))
         await self._store.log.execute(
             EndRollback(
                 project=project, container_ids=tuple(s.container_id for s in self._observer.containers(project))
             ),
+            NoteImages(project=project, set_aside=local_tags.still_aside(moves, self._store.views.images)),
             SetBreakage(project=project, breakage=breakage),
             ReportOutcome(project=project, outcome=outcome),
             cause=_cause(state.rollback),

@@ -27,8 +27,9 @@ from engine.operations.upgrade.locks import PING_S, RunLock, RunLocks
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.planner import Run, UpgradePlanner
 from engine.operations.upgrade.sessions import Session, Sessions, Step
-from engine.operations.upgrade.tags import TagChecks
+from engine.operations.upgrade.tags import LocalTags, TagChecks
 from engine.planning.upgrade import messages
+from engine.planning.upgrade.local_tags import still_aside
 from engine.planning.upgrade.tags import Answer
 from engine.planning.upgrade.wanted import UpgradeRequest
 
@@ -45,30 +46,25 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         registries: The host names of the registries that a preview with credentials would ask for digests.
         answers: The digests that the registries have reported, by image name. The client sends them back in its next
             requests.
-        errors: A sentence for each registry that has failed.
-        pins: For each service that may be upgraded, a map from its image names to the `name@digest` to pull instead.
-        missing: The selected services whose image is neither on this host nor known from a registry.
+        errors: The error for each image name about which its registry has not answered.
+        pulls: The images to pull for each service, as `name@digest`.
+        missing: The selected services whose image is not on this host.
     """
 
     selected: Sequence[str] = ()
     registries: Sequence[str] = ()
     answers: Mapping[str, Answer] = {}
-    errors: Sequence[str] = ()
-    pins: Mapping[str, Mapping[str, str]] = {}
+    errors: Mapping[str, str] = {}
+    pulls: Mapping[str, Sequence[str]] = {}
     missing: Sequence[str] = ()
 
 
 class Instruction(NamedTuple):
-    """Tells the client to run a Compose command, such as `compose stop` or `compose up`.
-
-    Attributes:
-        pins: The tags that the client sets before the command, each with the `name@digest` of the image to tag.
-    """
+    """Tells the client to run a Compose command, such as `compose stop` or `compose up`."""
 
     step: Step
     token: str
     services: Sequence[str]
-    pins: Mapping[str, str]
 
 
 Message = str | RunLock | Upgrade | Instruction | Outcome | None
@@ -80,6 +76,7 @@ class UpgradeRuns:
     """The requests of `docker upgrade`, by the name of a project. Methods raise Rejected and DriverError.
 
     Attributes:
+        local_tags: Moves the tags on this host.
         locks: Makes the runs for one project wait for each other.
     """
 
@@ -90,6 +87,7 @@ class UpgradeRuns:
         observer: ProjectObserver,
         sessions: Sessions,
         tags: TagChecks,
+        local_tags: LocalTags,
         image_removals: ImageRemovals,
     ) -> None:
         self._store = store
@@ -98,6 +96,7 @@ class UpgradeRuns:
         self._sessions = sessions
         self._tags = tags
         self._image_removals = image_removals
+        self.local_tags = local_tags
         self.locks = RunLocks(store)
 
     async def preview(
@@ -112,7 +111,7 @@ class UpgradeRuns:
         if not run.plan.containers:
             return Preview()
         names = run.plan.images.to_ask(run.plan.selected)
-        errors: Sequence[str] = ()
+        errors: Mapping[str, str] = {}
         if credentials is not None:
             running = run.plan.images.running_digests
             answers, errors = await self._tags.ask(project, request, names, running, credentials, cause)
@@ -124,7 +123,7 @@ class UpgradeRuns:
             registries=sorted({parse(name).domain for name in names}),
             answers=run.request.answers,
             errors=errors,
-            pins={name: plan.images.pins(name) for name in selected if name not in plan.left_out},
+            pulls={name: plan.to_pull(name) for name in selected},
             missing=[name for name in selected if request.services[name].image in plan.missing_images(name)],
         )
 
@@ -168,9 +167,9 @@ class UpgradeRuns:
         await self._note_images(project, plan.pulled_or_replaced(), cause)
         if plan.changes and not refusals:
             outcome = await self._upgrade(run, lock, send, cause)
+            await self._note_images(project, (), cause)
         else:
-            has_moved_tags = not request.min_age and any(map(plan.images.pulled, plan.selected))
-            outcome = messages.without_upgrade(run.state, plan.omissions, refusals, has_moved_tags=has_moved_tags)
+            outcome = messages.without_upgrade(run.state, plan.omissions, refusals)
             await self._report(project, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)
@@ -211,7 +210,6 @@ class UpgradeRuns:
 
     async def _follow(self, session: Session, run: Run, upgrade: Upgrade, lock: RunLock | None, send: Send) -> Outcome:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
-        pins = {tag: image for name in upgrade.services for tag, image in run.plan.images.pins(name).items()}
         sent_step, last_status, ping_at = None, "", 0.0
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
             if lock is not None and lock.is_silent and session.needs_client:
@@ -219,7 +217,7 @@ class UpgradeRuns:
             if (step_run := session.step_run) is not None and step_run is not sent_step:
                 sent_step, step = step_run, step_run.step
                 services = upgrade.services if step is Step.UP else upgrade.stopped_services
-                await send(Instruction(step, session.token, services, pins if step is Step.UP else {}))
+                await send(Instruction(step, session.token, services))
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status
                 await send(status)
@@ -263,10 +261,11 @@ class UpgradeRuns:
         return outcome
 
     async def _note_images(self, project: str, image_ids: Collection[str], cause: Cause) -> None:
-        """Add images to those that were pulled or replaced, and forget the removed ones."""
+        """Add images to those that were pulled or replaced, and forget those that are removed or no longer aside."""
         state = self._state(project)
         images = filter(None, map(self._store.views.images.get, sorted({*state.noted.images, *image_ids})))
-        command = NoteImages(project=project, tags=state.noted.tags, images=tuple(image.image_id for image in images))
+        set_aside = still_aside(state.noted.set_aside, self._store.views.images)
+        command = NoteImages(project=project, images=tuple(image.image_id for image in images), set_aside=set_aside)
         if not state.is_locked:
             await self._store.log.execute(command, cause=cause)
 
@@ -274,6 +273,7 @@ class UpgradeRuns:
         """Remove the images that this or an earlier run has pulled or replaced, unless something still needs them."""
         project = run.state.project
         wanted = {run.plan.images.id_of(name) for service in run.request.services.values() for name in service.images}
+        wanted.update(move.new for move in self._state(project).noted.set_aside)
         old = [image_id for image_id in self._state(project).noted.images if image_id not in wanted]
         if count := sum([await self._image_removals.remove_superseded(image_id, cause) for image_id in old]):
             await self._note_images(project, (), cause)

@@ -43,6 +43,7 @@ class Assignment(NamedTuple):
         left_out: For each folder among `sources`, the paths in it that the snapshot excludes.
         stopped_ids: The containers that must not run during the snapshot. The other writers are paused.
         orphan_ids: The containers to remove.
+        tags: The tags to set before `compose up`, each with the `name@digest` or the id of its image.
         stop_timeout_s: The time that the client gets for `compose stop`.
         timeout_ns: The user's `--timeout`, or 0.
     """
@@ -51,6 +52,7 @@ class Assignment(NamedTuple):
     left_out: Mapping[str, tuple[str, ...]]
     stopped_ids: Collection[ContainerID]
     orphan_ids: Collection[ContainerID]
+    tags: Mapping[str, str]
     stop_timeout_s: float
     timeout_ns: int
 

@@ -1,22 +1,27 @@
-"""Asks registries for the digests of a project's tags, for `docker upgrade --dry-run` and `--min-age`."""
+"""Asks registries for the digests of a project's tags, and moves those tags on this host."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 import trio
 
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.decider import Cause
-from engine.aggregates.upgrade import NoteImages
+from engine.aggregates.upgrade import NoteImages, UpgradeState, check_unlocked
+from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import Reference, parse
+from engine.aggregates.values.upgrade import TagMove
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, PullDeniedError, Rejected
+from engine.planning.upgrade import local_tags
 from engine.planning.upgrade.tags import Answer, NoDigest, answer_of, sightings_after
 from engine.planning.upgrade.wanted import UpgradeRequest
 from engine.reactors.image.policy import PolicyEnforcer
+from engine.reactors.image.registrar import ImageRegistrar
 from engine.reactors.image.registry_queries import RegistryQueries
 
 REQUESTS_MAX = 4
@@ -24,13 +29,13 @@ REQUESTS_MAX = 4
 
 
 class Asked(NamedTuple):
-    """The registries' answers by image name, and a message for each error.
+    """The registries' answers by image name, and the message of each error by the same names.
 
     The error messages are not recorded in the log, because their text comes from a registry.
     """
 
     answers: dict[str, Answer]
-    errors: list[str]
+    errors: dict[str, str]
 
 
 class TagChecks:
@@ -57,7 +62,7 @@ class TagChecks:
         store = self._store
         references = {name: parse(name).with_default_tag() for name in names}
         results: dict[str, str | NoDigest] = {}
-        errors: list[str] = []
+        errors: dict[str, str] = {}
         limiter = trio.CapacityLimiter(REQUESTS_MAX)
 
         async def ask_about(name: str, reference: Reference) -> None:
@@ -70,7 +75,8 @@ class TagChecks:
                 is_not_found = isinstance(error, DriverError) and error.kind is ErrorKind.NOT_FOUND
                 is_missing = is_not_found and not isinstance(error, PullDeniedError)
                 results[name] = NoDigest.MISSING if is_missing else NoDigest.UNREACHABLE
-                errors.extend(() if is_missing else [f"{name}: {error.message}"])
+                if not is_missing:
+                    errors[name] = error.message
 
         async with trio.open_nursery() as nursery:
             for name, reference in references.items():
@@ -81,5 +87,42 @@ class TagChecks:
         answers = {name: answer_of(results[name], noted.tags.get(name), now_ns) for name in sorted(names)}
         in_file = {name for service in request.services.values() for name in service.images}
         tags = sightings_after(answers, noted.tags, in_file, running_digests)
-        await store.log.execute(NoteImages(project=project, tags=tags, images=noted.images), cause=cause)
-        return Asked(answers, sorted(errors))
+        await store.log.execute(NoteImages(project=project, tags=tags), cause=cause)
+        return Asked(answers, errors)
+
+
+class LocalTags:
+    """Moves tags as planning/upgrade/local_tags.py decides. Methods raise Rejected and DriverError."""
+
+    def __init__(self, store: StateStore, registrar: ImageRegistrar) -> None:
+        self._store = store
+        self._registrar = registrar
+
+    async def point(self, images_by_tag: Mapping[str, str], cause: Cause) -> None:
+        for tag, image in images_by_tag.items():
+            await self._registrar.tag(image, parse(tag), cause)
+
+    async def set_builds_aside(self, project: str, names: Collection[str], cause: Cause) -> dict[str, ImageID]:
+        """Put back the tags that a client's builds have just moved, and return the built image of each tag."""
+        views = self._store.views
+        state = self._store.log.state(UPGRADE, project)
+        check_unlocked(state)
+        built = {tag: local_tags.tagged_id(tag, views.images) for tag in map(local_tags.tag_of, names) if tag}
+        running = local_tags.running_tags(views.containers.of_scope(state.scope))
+        former = local_tags.to_put_back({tag: old for tag, old in running if tag in built}, built.values(), views)
+        moves = [TagMove(tag=tag, old=old, new=built[tag]) for tag, old in former.items()]
+        command = NoteImages(
+            project=project,
+            images=tuple(sorted({*state.noted.images, *(move.new for move in moves)})),
+            set_aside=(*(move for move in state.noted.set_aside if move.tag not in built), *moves),
+        )
+        with trio.CancelScope(shield=True):  # The record comes first, because only it leads to an image without a tag.
+            await self._store.log.execute(command, cause=cause)
+            await self.point(former, cause)
+        return {tag: image_id for tag, image_id in built.items() if image_id}
+
+    async def roll_back(self, state: UpgradeState, cause: Cause) -> None:
+        """Put back the tags of a project whose old containers are restored."""
+        for tag, image_id in local_tags.after_rollback(state, self._store.views).items():
+            with suppress(Rejected):  # The image is being removed. The message says what `compose up` would deploy.
+                await self.point({tag: image_id}, cause)

@@ -41,6 +41,7 @@ from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.upgrade.observer import INTERVAL_S, ProjectObserver
 from engine.operations.upgrade.rollback_workflow import RollbackWorkflow
 from engine.operations.upgrade.sessions import Phase, Session, Sessions, Step
+from engine.operations.upgrade.tags import LocalTags
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.upgrade import messages
@@ -79,6 +80,7 @@ class UpgradeWorkflow:
         containers: ContainerOperations,
         snapshots: SnapshotOperations,
         rollbacks: RollbackWorkflow,
+        tags: LocalTags,
     ) -> None:
         self._store = store
         self._sessions = sessions
@@ -86,6 +88,7 @@ class UpgradeWorkflow:
         self._containers = containers
         self._snapshots = snapshots
         self._rollbacks = rollbacks
+        self._tags = tags
         self._started_at = 0
         self.cancel_scope = trio.CancelScope()
 
@@ -190,6 +193,7 @@ class UpgradeWorkflow:
         session.end_saving(check)
         for state in filter(None, map(store.views.containers.get, session.assignment.orphan_ids)):
             await self._containers.remove(state, cause, force=True, volumes=False, requester=upgrade.by)
+        await self._tags.point(session.assignment.tags, cause)
         if upgrade.services:
             await until_first(
                 *(partial(task, session, check) for task in (self._run_up, self._watch_up, self._watch_hooks))

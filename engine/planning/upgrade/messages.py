@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,9 +19,28 @@ from engine.lib.printable import abridged, printable
 HELD = "held"
 """The key of the omission of versions that were rolled back. The rollback's own message has announced it."""
 UNREPAIRED = "unrepaired"
+EXPOSED = "exposed"
 NAMES_MAX = 5
 OMISSIONS_MAX = 3
 LINE_LENGTH_MAX = 1000
+
+
+class RollbackFacts(NamedTuple):
+    """What the message of a rollback needs to know besides the project's state.
+
+    Attributes:
+        notes: Sentences for the details.
+        other_writers: The containers outside the project whose writes went back too.
+        exposed: The services to which a plain `compose up` would give a version that is held back.
+    """
+
+    notes: Sequence[str]
+    other_writers: Sequence[str]
+    exposed: Collection[str]
+
+    @property
+    def omissions(self) -> list[Omission]:
+        return [replace(about_exposed(self.exposed), is_warning=False)] if self.exposed else []
 
 
 def listed(names: Iterable[str]) -> str:
@@ -36,19 +56,20 @@ def described(changes: Mapping[str, str]) -> str:
     return abridged([f"{service} ({change})" for service, change in changes.items()], NAMES_MAX)
 
 
-def without_upgrade(
-    state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission], *, has_moved_tags: bool = False
-) -> Outcome:
+def about_exposed(services: Collection[str]) -> Omission:
+    """Return the warning that Compose would deploy held-back versions, because a tag or the file still leads to them."""
+    text = f"A plain `docker compose up` would deploy that version of {listed(services)}, without a snapshot"
+    return Omission(key=EXPOSED, text=text, advice="Before you use `up`, put what runs into the Compose file.")
+
+
+def without_upgrade(state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission]) -> Outcome:
     """Return the outcome of a `docker upgrade` that has changed no container.
 
     Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have.
     """
     reasons = (*refusals, *omissions)
     result = f"{state.project} was not updated." if reasons else f"{state.project} is up to date."
-    facts = [result]
-    if has_moved_tags and refusals:
-        facts.append("New images were pulled, and a plain `docker compose up` would deploy them without a snapshot.")
-    outcome = _outcome(state.project, facts, [], reasons, state.breakage)
+    outcome = _outcome(state.project, [result], [], reasons, state.breakage)
     is_news = any(reason.is_warning and reason.key not in state.outcome.reasons for reason in reasons)
     return replace(outcome, is_news=is_news)
 
@@ -119,7 +140,7 @@ def broken(project: str, breakage: Failure, facts: Sequence[str] = (), omissions
 
 
 def old_version_broken(
-    state: UpgradeState, failure: Failure, members: Sequence[Member], notes: Sequence[str], other_writers: Sequence[str]
+    state: UpgradeState, failure: Failure, members: Sequence[Member], facts: RollbackFacts
 ) -> tuple[Outcome, Failure]:
     """Return the report for a rollback after which the old version does not work either.
 
@@ -139,8 +160,10 @@ def old_version_broken(
         members=tuple(members),
     )
     first = [f"The upgrade had failed: {state.rollback.failure.cause}."] if state.rollback.failure else []
-    outcome = broken(state.project, breakage, (*first, *about_data(state, upgrade, other_writers)))
-    return replace(outcome, details=tuple(map(_line, notes)), reasons=(HELD,)), breakage
+    outcome = broken(
+        state.project, breakage, (*first, *about_data(state, upgrade, facts.other_writers)), facts.omissions
+    )
+    return replace(outcome, details=tuple(map(_line, facts.notes)), reasons=(*outcome.reasons, HELD)), breakage
 
 
 def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome, Failure | None]:
@@ -167,24 +190,21 @@ def not_rolled_back(state: UpgradeState, errors: Sequence[str]) -> tuple[Outcome
     return broken(project, breakage, facts), breakage
 
 
-def rolled_back(
-    state: UpgradeState, breakage: Failure | None, notes: Sequence[str], other_writers: Sequence[str]
-) -> Outcome:
+def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFacts) -> Outcome:
     """Return the report for a rollback that is about to finish successfully."""
     project = state.project
     rollback = state.rollback
     assert rollback is not None
     upgrade = state.numbered(rollback.number)
     failure = rollback.failure
-    data = list(about_data(state, upgrade, other_writers))
-    details = [*rollback.warnings, *notes]
+    data = list(about_data(state, upgrade, facts.other_writers))
+    details = [*rollback.warnings, *facts.notes]
     if rollback.held_versions:
         details.append("`docker upgrade` skips that version until there is another, or you use `--retry`.")
-        details.append("A plain `docker compose up` would deploy it again.")
     if failure is None or upgrade is None:
         result = f"{project} was rolled back" + (f" to before upgrade {upgrade.number}." if upgrade else ".")
-        outcome = _outcome(project, [result, *data], [], (), breakage)
-        return replace(outcome, details=tuple(map(_line, details)), reasons=(HELD,))
+        outcome = _outcome(project, [result, *data], [], facts.omissions, breakage)
+        return replace(outcome, details=tuple(map(_line, details)), reasons=(*outcome.reasons, HELD))
 
     verb = "was interrupted" if failure.is_interruption else "has failed"
     result = f"The upgrade of {project} {verb}, and the old version works again"
@@ -208,7 +228,7 @@ def rolled_back(
         project,
         [f"{result}.", f"{failure.cause}.", *data],
         advice,
-        (*_about_kills(upgrade), *upgrade.omissions),
+        (*facts.omissions, *_about_kills(upgrade), *upgrade.omissions),
         breakage,
     )
     return replace(

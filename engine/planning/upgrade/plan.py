@@ -24,10 +24,10 @@ from engine.aggregates.values.container.compose import (
     service_name,
 )
 from engine.aggregates.values.container.dependencies import Need
-from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.ids import ImageID, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
-from engine.aggregates.values.upgrade import Baseline, Omission, Version
+from engine.aggregates.values.upgrade import Baseline, Omission, TagMove, Version
 from engine.aggregates.values.volume.folders import Data, is_within, overlap
 from engine.formats.project.inventory import Inventory, Method
 from engine.planning.container.status import is_stopped
@@ -35,8 +35,9 @@ from engine.planning.project.inventory import data_of
 from engine.planning.project.mounts import unmatched_labels
 from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
+from engine.planning.upgrade.local_tags import has_its_tags, running_tags, tag_of, tagged_id
 from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
-from engine.planning.upgrade.messages import HELD, listed, utc_minute
+from engine.planning.upgrade.messages import HELD, about_exposed, listed, utc_minute
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
@@ -198,6 +199,23 @@ class UpgradePlan:
         digests = digests_of(map(ImageID, images.values()), self._views.images)
         return Version(service=name, settings=settings, images=images, digests=digests)
 
+    def tag_moves(self) -> tuple[TagMove, ...]:
+        """Return the tags under which the upgraded services get other images."""
+        running = list(running_tags(self.containers))
+        moves = {}
+        for service in sorted(self.services):
+            for name in sorted(filter(tag_of, self._wanted[service].images)):
+                tag, new = tag_of(name), ImageID(self.images.id_of(name))
+                former = (*(image_id for used, image_id in running if used == tag), tagged_id(tag, self._views.images))
+                if old := next((image_id for image_id in former if image_id != new), None):
+                    moves[tag] = TagMove(tag=tag, old=old, new=new, is_pulled=name in self.images.pins(service))
+        return tuple(moves.values())
+
+    def to_pull(self, name: str) -> list[str]:
+        """Return the images to pull for a service, as `name@digest`. A changed one may want another platform."""
+        pins = () if name in self.left_out else self.images.pins(name).values()
+        return [image for image in pins if name in self._own_changes or not self._views.images.lookup(image)]
+
     def replicas(self) -> dict[str, int]:
         """Return the services that are checked, each with the number of containers that it is to have."""
         present = {name: len(self._deployed.get(name, ())) for name in self._wanted}
@@ -246,6 +264,10 @@ class UpgradePlan:
             advice = f"{broken} does not work. Repair it, or run `docker upgrade --retry`." if broken else ""
             text = f"{subject} the new version of {listed(held)} was rolled back before"
             yield Omission(key=HELD, text=text, advice=advice)
+            if exposed := list(filter(self._is_exposed, held)):
+                yield about_exposed(exposed)
+        else:
+            yield from self._about_set_aside(part, subject)
         for name in part:
             for other, condition in self._wanted[name].depends_on.items():
                 is_awaited = condition == "service_healthy" and other not in self._own_changes
@@ -254,6 +276,21 @@ class UpgradePlan:
                 ):
                     text = f"{subject} {name} waits for {other}, which is unhealthy and has no update"
                     yield refusal(f"unhealthy {other}", text, f"Repair {other}. `docker why` shows what is wrong.")
+
+    def _is_exposed(self, name: str) -> bool:
+        """Return whether a plain `compose up` would give a service the images or the settings of its new version."""
+        hashes = {(container.config.labels or {}).get(CONFIG_HASH_LABEL) for container in self._deployed.get(name, ())}
+        has_new_settings = bool(self._wanted[name].hash) and bool(hashes - {self._wanted[name].hash})
+        return has_new_settings or has_its_tags(self._version_of(name), self._views.images)
+
+    def _about_set_aside(self, part: Sequence[str], subject: str) -> Iterator[Omission]:
+        """Yield each image that has lost its tag in an earlier run. The user may no longer want it."""
+        images = {image for name in part if name in self._own_changes for image in self._wanted[name].images}
+        for image in sorted(filter(self.images.set_aside, images)):
+            image_id = short(self.images.set_aside(image).removeprefix("sha256:"))
+            text = f"{subject} an earlier run has set the new image of {image} aside"
+            advice = f"Deploy it with `docker upgrade --retry`, or remove it with `docker rmi {image_id}`."
+            yield refusal(f"aside {image}", text, advice)
 
     def _about_switches(self, name: str, subject: str) -> Iterator[Omission]:
         """Yield each path that would lose its files, unless `--retry` names the service."""
@@ -280,7 +317,7 @@ class UpgradePlan:
     def _pull_error(self, name: str) -> str:
         """Return why a service's images cannot be had from their registries; "" if they can."""
         for image, answer in self.images.answers(name):
-            if answer.problem:
+            if answer.problem and name not in self._request.failed_pulls:
                 problem = "is not in its registry" if answer.problem is NoDigest.MISSING else "cannot be looked up"
                 return f"the image {image} {problem}"
         return self._request.failed_pulls.get(name, "")
@@ -292,9 +329,8 @@ class UpgradePlan:
             yield refusal(f"image {name}", f"{subject} an image of {name} cannot be built", advice)
             return
         for image, answer in self.images.answers(name):
-            if answer.at < answer.since + request.min_age and not (
-                parse(image).digest or self.images.runs(name, image)
-            ):
+            is_young = request.min_age > 0 and answer.at < answer.since + request.min_age
+            if is_young and not (parse(image).digest or self.images.runs(name, image)):
                 sighting = self._state.noted.tags.get(image)
                 text = f"{subject} the image {image} is too young until {utc_minute(answer.since + request.min_age)}"
                 if sighting and answer.at >= sighting.waiting_since + OVERDUE_AGES * request.min_age:
@@ -304,8 +340,9 @@ class UpgradePlan:
                     yield Omission(key=f"young {image}", text=text, is_warning=False)
 
     def missing_images(self, name: str) -> list[str]:
-        """Return the names of a service's images that are neither here nor known from a registry."""
-        return sorted(image for image in self._wanted[name].images if not self.images.id_of(image))
+        """Return the names of a service's images that are not on this host."""
+        images = self._wanted[name].images
+        return sorted(image for image in images if not self._views.images.get(self.images.id_of(image)))
 
     def _held(self, part: Collection[str]) -> set[str]:
         """Return the services of a part that would get a version which is held back, or an image of the same release.

@@ -13,6 +13,7 @@ from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.lib.errors import Rejected
 from engine.planning.project.services import WantedService
+from engine.planning.upgrade.local_tags import still_aside, tag_of, tagged_id
 from engine.planning.upgrade.tags import TIME_NS_MAX, Answer, digests_of, pinned
 from engine.projections.containers import images_of
 from engine.projections.views import Views
@@ -32,6 +33,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         only: Update only these services and the others in their parts (parts.py); empty for all services.
         failed_pulls: The error for each service with an image that could not be pulled.
         failed_builds: The services whose image could not be built.
+        built: The image that this run has built for each canonical tag, as the engine has reported it.
         retry: `--retry`: also update services that would be left out as a precaution, such as one whose new version has
             failed before.
         timeout: How long the new version may take to pass the check; 0 for the default.
@@ -47,6 +49,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     only: tuple[str, ...] = ()
     failed_pulls: dict[str, Annotated[str, msgspec.Meta(min_length=1)]] = {}
     failed_builds: tuple[str, ...] = ()
+    built: dict[str, ImageID] = {}
     retry: bool = False
     remove_orphans: bool = False
     no_rollback: bool = False
@@ -60,7 +63,8 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 class WantedImages:
     """Resolves the image names in an upgrade request to images.
 
-    If the request has a registry's digest for a name, the name means that digest. Otherwise it means the local image.
+    If the request has a registry's digest for a name, the name means that digest. Otherwise it means the image that
+    this run has built, or that is set aside (local_tags.py), or else the one that has the name on this host.
 
     Attributes:
         deployed: The ids of the images that each service runs or mounts now.
@@ -77,12 +81,30 @@ class WantedImages:
         self.running_digests = running.keys()
         held = {digest: image_id for version in state.held_versions for digest, image_id in version.digests.items()}
         self._by_digest = held | running
+        self._set_aside = {move.tag: move.new for move in still_aside(state.noted.set_aside, views.images)}
 
     def id_of(self, name: str) -> str:
         """Return the id of the image that a name means, or its digest if it is not pulled yet; "" if it is unknown."""
-        digest = self._request.answers.get(name, Answer()).digest
-        image = self._images.lookup(pinned(name, digest) if digest else name)
-        return self._by_digest.get(digest) or (image.image_id if image else digest)
+        if digest := self._request.answers.get(name, Answer()).digest:
+            return self._by_digest.get(digest) or tagged_id(pinned(name, digest), self._images) or digest
+        return self._request.built.get(tag_of(name)) or self.set_aside(name) or tagged_id(name, self._images)
+
+    def set_aside(self, name: str) -> str:
+        """Return the id of the image that a name means, if an earlier run has set that aside; otherwise ""."""
+        is_known = tag_of(name) in self._request.built or self._request.answers.get(name, Answer()).digest
+        return "" if is_known else self._set_aside.get(tag_of(name), "")
+
+    def tags_to_set(self, services: Iterable[str]) -> dict[str, str]:
+        """Return the tags that must be set to deploy these services, each with the `name@digest` or id of its image."""
+        tags = {}
+        for service in services:
+            pins = self.pins(service)
+            for name in filter(tag_of, self._request.services[service].images):
+                if name in pins and self._images.lookup(pins[name]):
+                    tags[tag_of(name)] = pins[name]
+                elif self.id_of(name) != tagged_id(name, self._images):
+                    tags[tag_of(name)] = self.id_of(name)
+        return tags
 
     def runs(self, service: str, name: str) -> bool:
         """Return whether a service already runs or mounts the image to which `name` resolves in this upgrade."""
@@ -123,8 +145,7 @@ class WantedImages:
 
     def pulled(self, service: str) -> set[str]:
         """Return the ids of the images that were pulled for a service, and that it does not run yet."""
-        names = {*self._request.services[service].refreshed, *self.pins(service)}
-        return {self.id_of(name) for name in names if not self.runs(service, name)}
+        return {self.id_of(name) for name in self.pins(service) if not self.runs(service, name)}
 
 
 def _is_in_registry(name: str) -> bool:

@@ -86,24 +86,47 @@ def test_a_dry_run_only_asks_the_registry(releases: Releases) -> None:
 
     releases.publish("app", "bad")
     site.upgrade(3)
-    engine.cli("rmi", releases.tag("app"))
+    assert releases.of(releases.tag("app")) == ["1"]
+    engine.cli("image", "prune", "--all", "--force")
+    assert "Pulling" not in site.upgrade(1) and releases.local("app") == {"1"}
     releases.publish("vault", "2")
     listings = (("images", "-a", "--digests", "--format={{.ID}} {{.Tag}} {{.Digest}}"), ("ps", "-aq"))
     before = [engine.out(*words) for words in listings]
-    report = site.upgrade(0, "--dry-run")
+    report = site.upgrade(1, "--dry-run")
     assert "A run would update vault (new image) in shop." in report
     assert "Not updated: app, because the new version of app was rolled back before." in report
     assert [engine.out(*words) for words in listings] == before
 
     releases.stop_registry()
     assert "cannot be looked up" in site.upgrade(1, "--dry-run")
-    assert "the old version works again" in site.condition("upgrade")
+    assert "was rolled back before" in site.condition("upgrade")
 
 
-def test_a_refusal_says_that_the_pulled_images_wait_for_compose_up(releases: Releases) -> None:
+def test_compose_up_deploys_nothing_that_was_refused_or_rolled_back(releases: Releases) -> None:
+    site, engine = releases.site, releases.engine
     releases.publish("app", "2")
-    releases.engine.cli("pause", "shop-app-1")
-    assert "a plain `docker compose up` would deploy them without a snapshot" in releases.site.upgrade(1)
+    engine.cli("pause", "shop-app-1")
+    site.upgrade(1)
+    engine.cli("unpause", "shop-app-1")
+    site.compose("up", "-d")
+    assert releases.running() == ["1", "1"]
+    site.upgrade(0)
+    assert "compose up" not in engine.out("rollback", "shop")
+    site.compose("up", "-d")
+    assert releases.running() == ["1", "1"]
+    site.upgrade(0, "--retry")
+    assert releases.of("shop-app-1", releases.tag("app")) == ["2", "2"]
+
+
+def test_pull_missing_asks_no_registry_about_an_image_that_is_here(releases: Releases) -> None:
+    site = releases.site
+    releases.publish("vault", "2")
+    releases.publish("commit", "3")
+    site.app["image"] = releases.tag("commit")
+    site.upgrade(0, "--pull", "missing")
+    assert releases.running() == ["3", "1"]
+    releases.stop_registry()
+    assert "is up to date" in site.upgrade(0, "--pull=missing")
 
 
 def test_a_registry_that_is_away_is_one_reason_with_its_error(releases: Releases) -> None:

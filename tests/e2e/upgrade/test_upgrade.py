@@ -372,6 +372,14 @@ def test_a_missing_image_is_built_and_an_existing_one_only_with_build(deploy: De
     site.upgrade(0, "--build")
     assert "VERSION=3" in site.inspect("worker")["Config"]["Env"]
 
+    assert "compose up" not in site.engine.out("rollback", "shop")
+    site.compose("up", "-d")
+    assert "VERSION=2" in site.inspect()["Config"]["Env"]
+    assert "was rolled back before" in site.upgrade(1, "--build")
+    assert "VERSION=2" in site.engine.json("/images/shop-app/json")["Config"]["Env"]
+    site.upgrade(0, "--retry")
+    assert "VERSION=3" in site.inspect()["Config"]["Env"]
+
 
 def test_a_provider_does_not_hide_that_a_version_was_rolled_back(deploy: Deploy, tmp_path: Path) -> None:
     provider = tmp_path / "provider"

@@ -117,6 +117,10 @@ class Shop(Compose):
         assert self.state("app").alive
         return self.programs[self.state("app").container_id].version, self.data[source]
 
+    async def tagged(self, name: str) -> str:
+        """Return the id of the image that has a name."""
+        return str((await self.world.ask("GET", f"/images/{name}/json")).json["Id"])
+
     async def ps(self) -> dict[str, tuple[str, str]]:
         """Return the id and the state of each container, by name."""
         return {row["Names"][0][1:]: (row["Id"], row["State"]) for row in await self.containers()}

@@ -41,7 +41,7 @@ def test_a_bad_version_is_rolled_back_with_its_data_and_skipped_until_there_is_a
         result = await shop.upgrade(BAD)
         assert (result.exit_code, await shop.ps(), shop.running()) == (3, before, (1, ORDERS))
         assert "app has exited with code 1" in result.message and "What was written between" in result.message
-        assert "A plain `docker compose up` would deploy it again" in result.output
+        assert "A plain `docker compose up` would deploy that version of app" in result.message
         assert (await shop.conditions(), await shop.snapshots()) == (WARNING, [ORDERS, DAMAGED])
 
         runs = shop.state("app").run

@@ -31,7 +31,7 @@ SEEDS = range(SEED, SEED + sample_size(14, short=3, long=500))
 def old_file(random: Random) -> File:
     file = shop_file(random.choice((VOLUME, FOLDER)))
     file = changed(file, "wiki", restart=random.choice(("no", "always", "unless-stopped")))
-    file = changed(file, "app", restart=random.choice(("no", "always", "unless-stopped")))
+    file = changed(file, "app", image="app", restart=random.choice(("no", "always", "unless-stopped")))
     if random.random() < 0.3:
         file = changed(changed(file, "db", is_healthy=True), "migrate", depends_on={"db": HEALTHY})
     if random.random() < 0.3:
@@ -64,6 +64,7 @@ class Killer:
         self._shop = shop
         self._nursery = nursery
         self.steps = 0
+        self.has_aborted = False
         self.plan: dict[int, str] = {}
         faults = shop.world.lives._faults
         perform, committing = faults.perform, faults.disk.committing
@@ -104,6 +105,7 @@ class Killer:
     async def _abort(self) -> None:
         with suppress(EngineGoneError):
             if await self._shop.history() in (["stopping"], ["starting"], ["checking"]):
+                self.has_aborted = True
                 result = await self._shop.roll_back("with-data=1")
                 assert "was updated" not in result.message
 
@@ -133,6 +135,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
     repaired = release(random, {name: replace(service, version=10) for name, service in old.items()}, is_good=True)
     changes_network = random.random() < 0.2
     slow_share = random.choice((0.0, 0.0, 0.1))
+    is_online = random.random() < 0.4
     source = old["db"].written[0]
     steps = []
 
@@ -144,11 +147,15 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
 
     async def story(world: World) -> None:
         shop = Shop(world)
+        old_image = await shop.add_image("app", "old")
         await shop.install(old)
+        new_image = await shop.add_image("app", "new")
+        built = (await world.ask("POST", "/upgrades/shop/built", {"Images": ["app"]})).json
+        options = {"Built": built, "Online": is_online}
         before = await shop.ps()
         shop.network_hash = "2" if changes_network else "1"
         if is_rollback:
-            assert (await shop.upgrade(new)).exit_code == 0
+            assert (await shop.upgrade(new, **options)).exit_code == 0
         result = Result()
         faults = world.lives._faults
         faults.slow, faults.refuse, faults.lie, faults.on = slow_share, 0.0, 0.0, True
@@ -156,7 +163,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
             killer = Killer(shop, nursery)
             killer.plan = dict(plan)
             with below(faults.disk), suppress(EngineGoneError):
-                result = await (shop.roll_back("with-data=1") if is_rollback else shop.upgrade(new))
+                result = await (shop.roll_back("with-data=1") if is_rollback else shop.upgrade(new, **options))
             steps.append(killer.steps)
             await killer.rest()
 
@@ -164,8 +171,15 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
         is_new = history == ["kept"]
         assert history in (["kept"], ["taken back"], []) and (is_good or not is_new), result.output
         if result.message:  # Otherwise the client has lost its connection before anything began, or was not told.
-            assert result.exit_code == (0 if history else 3) and not (is_rollback and is_new), result.output
+            assert result.exit_code == (0 if is_new or is_rollback else 3) and not (is_rollback and is_new), (
+                result.output
+            )
         assert "upgrade error" not in await shop.conditions(), result.output
+        assert await shop.tagged("app") == (new_image if is_new else old_image), result.output
+        if is_online and not is_new and not is_rollback:
+            assert killer.has_aborted or "The data went back" not in result.message
+            if shop.data[source] != ORDERS or shop.data.get("uploads"):
+                assert (await shop.roll_back("with-data=1")).exit_code == 0
         assert await version(shop) == (wholly(new, MIGRATED) if is_new else wholly(old, ORDERS)), result.output
         assert (shop.data["pages"], shop.data.get("uploads", 0) if not is_new else 0) == (ORDERS, 0)
         ps = await shop.ps()
@@ -179,7 +193,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
             may_be_down = name == "shop-migrate-1" or (has_booted and "no" in (service.restart, old["app"].restart))
             assert state == "running" or may_be_down, (name, state, result.output)
 
-        result = await shop.upgrade(repaired, RemoveOrphans=True)
+        result = await shop.upgrade(repaired, RemoveOrphans=True, Built=built)
         assert (result.exit_code, await version(shop)) == (0, wholly(repaired, MIGRATED)), result.output
         await world.wait_until_settled()
         assert safety(world.lives.disk / "events.db", world.machine, world.lives.promised) == []
