@@ -460,6 +460,7 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
             `HELD_VERSIONS_MAX` are remembered.
         suspected_versions: Versions that were rolled back, but may not be to blame for the failure. `docker upgrade`
             skips them only if they fail again.
+        portless_roles: The `Member.role` of each container that worked without listening when the last upgrade began.
         outcome: How the last run or rollback has ended.
         dry_run_outcome: How the last `docker upgrade --dry-run` has ended.
     """
@@ -476,6 +477,7 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     error: str = ""
     held_versions: tuple[Version, ...] = ()
     suspected_versions: tuple[Version, ...] = ()
+    portless_roles: tuple[str, ...] = ()
     breakage: Failure | None = None
     outcome: Outcome = Outcome()
     dry_run_outcome: Outcome = Outcome()
@@ -506,7 +508,9 @@ def evolve(state: UpgradeState, event: UpgradeEvent) -> UpgradeState:
     state = replace(state, status=row[0])
     match event:
         case UpgradeBegan():
-            return replace(state, open=event.upgrade, count=event.upgrade.number)
+            working = (member for member in event.upgrade.members if member.baseline is Baseline.WORKING)
+            portless_roles = tuple(member.role for member in working if not member.ports)
+            return replace(state, open=event.upgrade, count=event.upgrade.number, portless_roles=portless_roles)
         case UpgradeSnapshotTaken():
             assert state.open is not None
             return replace(state, open=replace(state.open, snapshot_at=event.at, killed_services=event.killed_services))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
@@ -16,6 +17,8 @@ from itertools import islice
 from engine.lib.files import closing_fd
 
 _LISTED_DIR = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_PARENT_DIR = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_CLOEXEC
+"""The plugins of the docker CLI also run on macOS, which has no O_PATH."""
 _DEPTH_MAX = 250
 _REMOVED_AT_ONCE = 20_000
 
@@ -42,8 +45,10 @@ def remove_path(path: str | os.PathLike[str]) -> None:
         os.unlink(path)
     except FileNotFoundError:
         return
-    except IsADirectoryError:
-        with closing_fd(os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
+    except (IsADirectoryError, PermissionError):  # macOS answers EPERM for a directory.
+        if not stat.S_ISDIR(os.lstat(path).st_mode):
+            raise
+        with closing_fd(os.open(parent, _PARENT_DIR)) as directory:
             remove_tree(directory, os.fsencode(name))
 
 

@@ -73,7 +73,7 @@ def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
     @routes.post("/upgrades/<name>/continue")
     async def end_step(name: str) -> Response:
         query = Query.of(request)
-        runs.end_step(name, request.headers.get(TOKEN_HEADER, ""), query.integer("code") or 0)
+        runs.end_step(name, request.headers.get(TOKEN_HEADER, ""), query.integer("code") or 0, query.text("hook"))
         return empty()
 
     @routes.get("/upgrades/<name>/outcome")
@@ -177,6 +177,7 @@ def _row(state: UpgradeState, upgrade: Upgrade, snapshots: list[SnapshotState]) 
         "BeganAt": rfc3339_nano(upgrade.began_at),
         "Status": status,
         "Changes": upgrade.changes,
+        "Images": {version.service: version.images for version in upgrade.versions},
         "Snapshots": list(map(_snapshot, snapshots)),
         "Target": upgrade is (state.open or default_target(state)),
     }

@@ -27,6 +27,8 @@ PROJECT_OPTIONS = (
     Argument("--env-file", "a file with variables", "FILE", "*"),
     Argument("--profile", "a profile to enable", "NAME", "*"),
 )
+_HOOK_FAILED = " hook exited with status "
+"""Follows the name of the service. Only this text tells a failed hook from other errors of Compose."""
 
 
 class Compose:
@@ -49,8 +51,13 @@ class Compose:
         """Return the whole command line for these arguments of Compose."""
         return [*self._client.docker, "compose", *self._options, *words]
 
-    def run_detached(self, words: Sequence[str], headers: Mapping[str, str]) -> int:
-        """Like `run`, with headers for each request. Neither Ctrl-C nor the end of the terminal reaches it."""
+    def run_detached(self, words: Sequence[str], headers: Mapping[str, str]) -> tuple[int, str]:
+        """Like `run`, with headers for each request. Neither Ctrl-C nor the end of the terminal reaches it.
+
+        Returns:
+            The exit code, and the service of which a `post_start` or `pre_stop` hook has failed, or "".
+        """
+        failed_hook = ""
         with self._config_with(headers) as folder:
             command = [*self._client.docker, "--config", folder, "compose", *self._options, *words]
             with subprocess.Popen(
@@ -64,9 +71,11 @@ class Compose:
                 if self._is_killed:
                     self.kill()
                 for line in process.stdout or ():
+                    before, found, _ = line.decode(errors="replace").partition(_HOOK_FAILED)
+                    failed_hook = before.rpartition(" ")[2] if found else failed_hook
                     with suppress(OSError):
                         os.write(sys.stderr.fileno(), line)
-        return process.returncode
+        return process.returncode, failed_hook
 
     def kill(self) -> None:
         """End the command of `run_detached`, which runs in another thread."""
@@ -103,6 +112,12 @@ class Compose:
                 return json.loads(done.stdout)
         return None
 
+    def variable(self, name: str) -> str:
+        """Return the value that a variable has for Compose, which also reads the project's `.env`. Not for `-f`."""
+        document = json.dumps({"name": "probe", "services": {}, "x-value": f"${{{name}:-}}"})
+        output = self._output([*self._options, "-f", "-", "config", "--format", "json"], document)
+        return str(json.loads(output).get("x-value", "")).replace("$$", "$")
+
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         """Return the services of inactive profiles. An error in one of them must not fail the upgrade."""
         words = ["compose", *self._options, "--profile", "*", "config", "--no-consistency", "--services"]
@@ -118,9 +133,10 @@ class Compose:
     def hashes(self, name: str, overrides: Mapping[str, object]) -> dict[str, str]:
         """Return the hash of each service, after `overrides` has replaced some settings of services.
 
-        It takes two steps, because `--hash` alone does not read an `env_file`.
+        It takes two steps, because `--hash` alone does not read an `env_file`. The first prints JSON, because
+        Compose's YAML changes some texts with line breaks.
         """
-        resolved = self._output([*self._options, "config"])
+        resolved = self._output([*self._options, "config", "--format", "json"])
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as override:
             json.dump({"services": overrides}, override)
             override.flush()

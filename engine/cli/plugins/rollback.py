@@ -38,12 +38,19 @@ def _run(client: Client, arguments: Namespace) -> None:
 def _list(client: Client, path: str) -> None:
     rows = []
     for upgrade in client.json("GET", path):
-        first, *others = [f"{service}: {change}" for service, change in upgrade["Changes"].items()] or [""]
+        first, *others = [_change(upgrade, service) for service in upgrade["Changes"]] or [""]
         number = f"{upgrade['Number']}{' (target)' if upgrade['Target'] else ''}"
         data = "saved" if upgrade["Snapshots"] else "none"
         rows.append((number, ago(upgrade["BeganAt"]), upgrade["Status"], data, first))
         rows += [("", "", "", "", change) for change in others]
     print_table(("UPGRADE", "BEGAN", "STATUS", "DATA", "CHANGES"), rows)
+
+
+def _change(upgrade: Mapping[str, Any], service: str) -> str:
+    """Return what an upgrade has changed in a service, such as `web: 1.2 to 1.3 (shop:1, 3f2a1b4c5d6e)`."""
+    images = upgrade["Images"].get(service, {}).items()
+    names = "".join(f" ({name}, {image_id.removeprefix('sha256:')[:12]})" for name, image_id in images)
+    return f"{service}: {upgrade['Changes'][service]}{names}"
 
 
 def _roll_back(client: Client, path: str, arguments: Namespace) -> None:

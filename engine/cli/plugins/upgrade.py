@@ -22,9 +22,10 @@ from urllib.parse import quote
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose
+from engine.cli.plugins.compose_files import check_same_files
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.cli.plugins.projects import duration_of, first_containers, projects_in_folder
+from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
@@ -67,6 +68,7 @@ class _Run:
             self._model = self._compose.model()
             if self._model["name"] != self.name:
                 raise CommandError(f"The Compose file no longer names the project {self.name}. Try again.")
+        check_same_files(self._client, self._compose, self._arguments, self.name)
         request = self._request() | {"Lock": lock.lock_id}
         preview = self._client.post_json(_path(self.name, "plan"), request)
         if not arguments.dry_run:
@@ -112,6 +114,7 @@ class _Run:
             "Networks": compose_model.network_hashes(model),
             "Inactive": self._compose.inactive_services(model),
             "Files": [os.path.abspath(path) for path in arguments.file],
+            "Folder": folder_of(arguments),
             "Only": arguments.service,
             "Retry": arguments.retry,
             "RemoveOrphans": arguments.remove_orphans,
@@ -186,15 +189,17 @@ class _Run:
     def _perform(self, instruction: Mapping[str, Any]) -> None:
         """Run a command of Compose, and give its exit code to the engine."""
         headers = {TOKEN_HEADER: instruction["Token"]}
-        code = FAILED
+        code, failed_hook = FAILED, ""
         try:
-            code = self._compose.run_detached([*_COMMANDS[instruction["Step"]], *instruction["Services"]], headers)
+            words = [*_COMMANDS[instruction["Step"]], *instruction["Services"]]
+            code, failed_hook = self._compose.run_detached(words, headers)
         except (OSError, ValueError) as error:
             say(f"Compose cannot be run: {error}")
+        query = {"code": str(code), "hook": failed_hook}
         # If the engine does not take the code, it has ended the upgrade, and the main thread learns why.
         with (
             suppress(CommandError),
-            self._client.request("POST", _path(self.name, "continue"), {"code": str(code)}, headers=headers),
+            self._client.request("POST", _path(self.name, "continue"), query, headers=headers),
         ):
             self._is_applied = instruction["Step"] == "up" and not code
 

@@ -10,9 +10,10 @@ from contextlib import suppress
 
 import trio
 
+from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.upgrade import Member
+from engine.aggregates.values.upgrade import Baseline, Member
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S
 from engine.drivers.interfaces.host import ProcessTable
 from engine.drivers.interfaces.runtime import Meter
@@ -20,7 +21,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError
 from engine.planning.upgrade.check import Check, Expectation, Limits, Verdict
-from engine.planning.upgrade.members import Observation, hooks_of, is_starting, member_of, observation_of
+from engine.planning.upgrade.members import Observation, hooks_of, is_starting, member_of, observation_of, troubles_of
 from engine.planning.upgrade.messages import listed
 from engine.reactors.settings import LiveSettings
 
@@ -91,6 +92,11 @@ class ProjectObserver:
     def members_of(self, observations: Iterable[Observation]) -> list[Member]:
         return [member_of(observation, self.steady_since_ns(), self._store.views) for observation in observations]
 
+    def troubles(self, project: str, services: Collection[str]) -> dict[str, Baseline]:
+        """Return those of a project's services that do not work now, each with its condition."""
+        troubles = troubles_of(self.containers(project), self.steady_since_ns())
+        return {service: baseline for service, baseline in troubles if service in services}
+
     async def settle(self, project: str, say: Say) -> None:
         """Wait until a project's containers have finished starting, have exited, or have taken too long.
 
@@ -99,6 +105,7 @@ class ProjectObserver:
         """
         await self.booted.wait()
         exits = {state.container_id: state.exits for state in self.containers(project)}
+        portless = self._store.log.state(UPGRADE, project).portless_roles
         is_announced = False
         while True:
             observations = await self.observe(project)
@@ -108,7 +115,12 @@ class ProjectObserver:
                 observation.state.name
                 for observation in observations
                 if exits.get(observation.state.container_id) == observation.state.exits
-                and is_starting(observation, self.steady_since_ns(), too_old_ns)
+                and is_starting(
+                    observation,
+                    self.steady_since_ns(),
+                    too_old_ns,
+                    may_listen=observation.state.roles[0] not in portless,
+                )
             ]
             if not names:
                 return

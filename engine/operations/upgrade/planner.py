@@ -114,6 +114,7 @@ class UpgradePlanner:
         return Assignment(
             sources=self._surveyor.snapshot_sources(run.survey),
             left_out=run.survey.left_out,
+            selected=run.plan.selected,
             stopped_ids={state.container_id for state in stopped},
             orphan_ids=[state.container_id for state in run.plan.orphans],
             tags=run.plan.images.tags_to_set(run.plan.services),

@@ -30,6 +30,7 @@ from engine.operations.upgrade.sessions import Session, Sessions, Step
 from engine.operations.upgrade.tags import LocalTags, TagChecks
 from engine.planning.upgrade import messages
 from engine.planning.upgrade.local_tags import still_aside
+from engine.planning.upgrade.members import projects_in
 from engine.planning.upgrade.tags import Answer
 from engine.planning.upgrade.wanted import UpgradeRequest
 
@@ -147,7 +148,7 @@ class UpgradeRuns:
     ) -> Outcome:
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
-            return Outcome(lines=(f"Nothing was done, because {project} has no containers.",))
+            return messages.without_containers(project, projects_in(request.folder, self._store.views))
         if run.plan.changes and not request.dry_run:
             await self._observer.settle(project, send)
             run = await self._planner.plan(project, request)
@@ -160,16 +161,17 @@ class UpgradeRuns:
         if (plan.changes or request.dry_run) and not refusals:
             for sentence in describe(run.survey.inventory):
                 await send(sentence)
+        troubles = self._observer.troubles(project, plan.selected)
         if request.dry_run:
             changes = {} if refusals else plan.changes
-            reasons = (*refusals, *plan.omissions)
+            reasons = (*refusals, *plan.omissions, *messages.about_troubles(troubles))
             return await self._report(project, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
         await self._note_images(project, plan.pulled_or_replaced(), cause)
         if plan.changes and not refusals:
             outcome = await self._upgrade(run, lock, send, cause)
             await self._note_images(project, (), cause)
         else:
-            outcome = messages.without_upgrade(run.state, plan.omissions, refusals)
+            outcome = messages.without_upgrade(run.state, (*refusals, *plan.omissions), troubles)
             await self._report(project, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)
@@ -227,12 +229,15 @@ class UpgradeRuns:
             await trio.sleep(POLL_S)
         return state.outcome
 
-    def end_step(self, project: str, token: str, exit_code: int) -> None:
-        """Accept the client's report that the Compose command of the last `Instruction` has ended with `exit_code`."""
+    def end_step(self, project: str, token: str, exit_code: int, failed_hook: str) -> None:
+        """Accept the client's report that the Compose command of the last `Instruction` has ended with `exit_code`.
+
+        `failed_hook` is the service of which Compose has named a hook as the reason, or "".
+        """
         session = self._sessions.by_token(token)
         if session.project != project:
             raise Rejected(Reason.CONFLICT, f"that token is not for the project {project}")
-        session.end_step(exit_code)
+        session.end_step(exit_code, failed_hook)
 
     async def outcome(self, project: str) -> Outcome:
         """Wait until no upgrade or rollback is in progress, and return how the last one has ended."""
@@ -250,7 +255,7 @@ class UpgradeRuns:
         state = self._state(project)
         advice = "See the output of `docker upgrade`."
         refusal = Omission(key="client", text=failure.removesuffix("."), advice=advice, exit_code=ExitCode.INCOMPLETE)
-        outcome = messages.without_upgrade(state, (), [refusal])
+        outcome = messages.without_upgrade(state, [refusal], {})
         return await self._report(project, outcome, cause) if self._observer.containers(project) else outcome
 
     def _state(self, project: str) -> UpgradeState:

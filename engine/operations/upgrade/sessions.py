@@ -41,6 +41,7 @@ class Assignment(NamedTuple):
     Attributes:
         sources: The volumes and folders that get a snapshot.
         left_out: For each folder among `sources`, the paths in it that the snapshot excludes.
+        selected: The services that the user has asked for.
         stopped_ids: The containers that must not run during the snapshot. The other writers are paused.
         orphan_ids: The containers to remove.
         tags: The tags to set before `compose up`, each with the `name@digest` or the id of its image.
@@ -50,6 +51,7 @@ class Assignment(NamedTuple):
 
     sources: Sequence[VolumeState | Folder]
     left_out: Mapping[str, tuple[str, ...]]
+    selected: Collection[str]
     stopped_ids: Collection[ContainerID]
     orphan_ids: Collection[ContainerID]
     tags: Mapping[str, str]
@@ -93,12 +95,14 @@ class StepRun:
 
     Attributes:
         exit_code: Valid once `ended` is set.
+        failed_hook: The service whose hook has made the command fail, or "".
     """
 
     def __init__(self, step: Step) -> None:
         self.step = step
         self.ended = trio.Event()
         self.exit_code = 0
+        self.failed_hook = ""
 
 
 class Session:
@@ -151,14 +155,14 @@ class Session:
         else:
             assert self.verdict is not None, f"no transition from {self._phase.name} to {phase.name}"
 
-    async def run_step(self, step: Step) -> int:
-        """Have the client run a command, and return its exit code."""
+    async def run_step(self, step: Step) -> StepRun:
+        """Have the client run a command, and wait for its end."""
         self._enter(Phase.STOPPING if step is Step.STOP else Phase.STARTING)
         step_run = self._step_run = StepRun(step)
         await step_run.ended.wait()
-        return step_run.exit_code
+        return step_run
 
-    def end_step(self, exit_code: int) -> None:
+    def end_step(self, exit_code: int, failed_hook: str) -> None:
         if (step_run := self.step_run) is None:
             raise Rejected(Reason.CONFLICT, f"the upgrade of {self.project} does not wait for a command")
         if step_run.step is Step.STOP:
@@ -166,6 +170,7 @@ class Session:
         else:
             self._enter(Phase.SAVED if exit_code else Phase.CHECKING)
         step_run.exit_code = exit_code
+        step_run.failed_hook = failed_hook
         step_run.ended.set()
 
     def end_saving(self, check: Check) -> None:

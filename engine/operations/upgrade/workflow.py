@@ -7,7 +7,7 @@ early, the upgrade has failed. A rollback is resumed until it has ended (rollbac
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, cast
@@ -130,7 +130,7 @@ class UpgradeWorkflow:
         verdict = session.verdict
         assert verdict is not None
         if verdict.failure is None:
-            await self._keep(project, verdict.unrepaired)
+            await self._keep(project, verdict.unrepaired, session.assignment.selected)
         else:
             await session.drain()
             reason_to_stay = _reason_to_stay(upgrade) if session.phase is Phase.FAILED else ""
@@ -163,11 +163,8 @@ class UpgradeWorkflow:
             await until_first(stop_services, partial(self._observer.pass_stop_signals_on, assignment.stopped_ids))
 
         async def stop_services() -> None:
-            with trio.move_on_after(assignment.stop_timeout_s) as waiting:
-                code = await session.run_step(Step.STOP) if upgrade.stopped_services else 0
-            if waiting.cancelled_caught or code:
-                how = "has not ended in time" if waiting.cancelled_caught else f"has failed with exit code {code}"
-                session.fail(Failure(cause=f"`docker compose stop` {how}", is_interruption=True))
+            if upgrade.stopped_services and (problem := await self._run_stop(session, upgrade)):
+                session.fail(Failure(cause=problem, is_interruption=True))
                 await trio.lowlevel.checkpoint()
             states = filter(None, map(store.views.containers.get, assignment.stopped_ids))
             await self._containers.stop_in_order([state for state in states if not is_stopped(state)], cause)
@@ -205,8 +202,20 @@ class UpgradeWorkflow:
         await self._start_others(upgrade, upgrade.services)
         session.end(await self._observer.verdict(project, check))
 
+    async def _run_stop(self, session: Session, upgrade: Upgrade) -> str:
+        """Have the client stop the services. Return why that has failed, or ""."""
+        with trio.move_on_after(session.assignment.stop_timeout_s):
+            stop = await session.run_step(Step.STOP)
+            if stop.exit_code and stop.failed_hook in upgrade.services:
+                return f"A `pre_stop` hook of {stop.failed_hook} has failed"
+            return f"`docker compose stop` has failed with exit code {stop.exit_code}" if stop.exit_code else ""
+        return "`docker compose stop` has not ended in time"
+
     async def _run_up(self, session: Session, check: Check) -> None:
-        while code := await session.run_step(Step.UP):
+        while (up := await session.run_step(Step.UP)).exit_code:
+            code = up.exit_code
+            if up.failed_hook in session.assignment.selected:
+                check.note_failed_hook(up.failed_hook, f"a `post_start` hook of {up.failed_hook} has failed")
             if not await self._may_repeat_up(session.project, check):
                 failure = check.failure_of_up(f"has failed with exit code {code}")
                 is_killed = not 0 < code <= _SIGNALLED and not failure.services
@@ -232,7 +241,9 @@ class UpgradeWorkflow:
                 if isinstance(event := recorded.event, ContainerExited) and event.exit_code:
                     for hook in hooks_of(session.project, store.views):
                         if hook.container_id == recorded.key:
-                            check.note_failed_hook(service_name(hook.config.labels), event.exit_code)
+                            service = service_name(hook.config.labels)
+                            text = f"a `pre_start` hook of {service} has exited with code {event.exit_code}"
+                            check.note_failed_hook(service, text)
 
     async def _start_others(self, upgrade: Upgrade, except_services: Sequence[str] = ()) -> None:
         """Start, once, the containers that ran before the upgrade and are down now. The check finds any failure."""
@@ -247,7 +258,7 @@ class UpgradeWorkflow:
 
     # -- its end -------------------------------------------------------------------------------------------------------
 
-    async def _keep(self, project: str, unrepaired: Sequence[Failure]) -> None:
+    async def _keep(self, project: str, unrepaired: Sequence[Failure], selected: Collection[str]) -> None:
         state = self._state(project)
         upgrade = state.open
         assert upgrade is not None
@@ -265,7 +276,12 @@ class UpgradeWorkflow:
         new = (container for container in containers if container.container_id not in upgrade.container_ids)
         crashed = {service_name(container.config.labels) for container in new if container.restart_count}
         crashed.difference_update(*(failure.services for failure in unrepaired))
-        outcome = messages.kept(project, upgrade, crashed, [failure.cause for failure in unrepaired], breakage)
+        troubles = self._observer.troubles(
+            project, upgrade.broken_services.intersection(selected) - set(upgrade.changes)
+        )
+        outcome = messages.kept(
+            project, upgrade, crashed, [failure.cause for failure in unrepaired], troubles, breakage
+        )
         await self._store.log.execute(
             KeepUpgrade(project=project, container_ids=container_ids),
             SetBreakage(project=project, breakage=breakage),

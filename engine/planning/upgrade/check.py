@@ -293,9 +293,9 @@ class Check:
         awaited = _awaited(observations, Need.HEALTHY).intersection(self._expected.started)
         return any(status.service in awaited and status.is_unhealthy and not status.is_old for status in statuses)
 
-    def note_failed_hook(self, service: str, exit_code: int) -> None:
-        """Remember the failure of a hook, whose container Compose removes before an observation could see it."""
-        hook = _Status(service, _Activity.DOWN, f"a hook of {service} has exited with code {exit_code}")
+    def note_failed_hook(self, service: str, text: str) -> None:
+        """Remember the failure of a hook, which no observation shows. `text` is a sentence without its full stop."""
+        hook = _Status(service, _Activity.DOWN, text)
         self._phase = self._starting._replace(failed_hooks=(*self._starting.failed_hooks, hook))
 
     def failure_of_up(self, how: str) -> Failure:

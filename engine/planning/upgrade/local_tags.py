@@ -86,7 +86,7 @@ def has_its_tags(version: Version, images: Images) -> bool:
 
 
 def exposed_after_rollback(state: UpgradeState, images: Images) -> set[str]:
-    """Return the services to which a plain `compose up` would give the images or settings that a rollback holds back."""
+    """Return the services to which a plain `compose up` would give images or settings that a rollback holds back."""
     rollback = state.rollback
     assert rollback is not None
     restored = {(member.service, member.config_hash) for member in rollback.wanted}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -9,7 +10,14 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UPGRADE_ACTOR
-from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, is_hook, owning_project
+from engine.aggregates.values.container.compose import (
+    CONFIG_HASH_LABEL,
+    WORKING_DIR_LABEL,
+    is_hook,
+    owning_project,
+    project_of,
+    service_name,
+)
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.upgrade import Baseline, Member
@@ -60,12 +68,12 @@ def has_just_crashed(state: ContainerState, since_ns: int) -> bool:
     return state.restart_count > 0 and (not state.alive or state.started_at > since_ns)
 
 
-def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int) -> bool:
+def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int, *, may_listen: bool) -> bool:
     """Return whether a container is still starting, so that it is too early to judge whether it works.
 
-    That is so while its health status is `starting`, or, without a health check, while it declares ports but listens on
-    none. It is also so if its restart policy has restarted it after `steady_since_ns`. A container that has been
-    running since `too_old_ns` or longer no longer counts as starting.
+    That is so while its health status is `starting`, or, without a health check, while it declares ports, listens on
+    none, and `may_listen` later. It is also so if its restart policy has restarted it after `steady_since_ns`. A
+    container that has been running since `too_old_ns` or longer no longer counts as starting.
 
     A container that does not run counts only while it is being started, and not by its restart policy.
     """
@@ -74,13 +82,20 @@ def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int)
         return state.starting and not state.by_policy
     if has_just_crashed(state, steady_since_ns) or state.health.status is HealthStatus.STARTING:
         return True
-    return state.health.status is HealthStatus.NONE and bool(observation.declared) and not observation.listening
+    is_silent = bool(observation.declared) and not observation.listening
+    return state.health.status is HealthStatus.NONE and is_silent and may_listen
 
 
 def hooks_of(project: str, views: Views) -> list[ContainerState]:
     """Return the containers that Compose has created for a project's `pre_start` hooks."""
     hooks = (state for state in views.containers if is_hook(state.config.labels))
     return [state for state in hooks if owning_project(state.config.labels) == project]
+
+
+def projects_in(folder: str, views: Views) -> set[str]:
+    """Return the names of the projects that Compose has deployed from a folder."""
+    all_labels = (state.config.labels or {} for state in views.containers)
+    return {project_of(labels) for labels in all_labels if labels.get(WORKING_DIR_LABEL) == folder} - {""}
 
 
 def is_stopped_by_client(state: ContainerState) -> bool:
@@ -103,6 +118,15 @@ def baseline_of(state: ContainerState, steady_since_ns: int) -> Baseline:
     if has_just_crashed(state, steady_since_ns) or (not state.alive and state.failed_run == state.run):
         return Baseline.CRASHING
     return Baseline.UNHEALTHY if ailment_of(state) else Baseline.WORKING
+
+
+def troubles_of(containers: Iterable[ContainerState], steady_since_ns: int) -> Iterator[tuple[str, Baseline]]:
+    """Yield the service of each container that is unhealthy, crashing, or down after a failure, and which of these."""
+    for state in containers:
+        baseline = baseline_of(state, steady_since_ns)
+        is_crashing = baseline is Baseline.CRASHING and state.track_record.failing_since > 0  # Not for exits with 0.
+        if is_crashing or baseline in (Baseline.FAILED, Baseline.UNHEALTHY):
+            yield service_name(state.config.labels), baseline
 
 
 def member_of(observation: Observation, steady_since_ns: int, views: Views) -> Member:

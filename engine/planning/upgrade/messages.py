@@ -12,7 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from engine.aggregates.upgrade import Upgrade, UpgradeState
-from engine.aggregates.values.upgrade import ExitCode, Failure, Member, Omission, Outcome
+from engine.aggregates.values.upgrade import Baseline, ExitCode, Failure, Member, Omission, Outcome
 from engine.lib.clock import SECOND_NS
 from engine.lib.printable import abridged, printable
 
@@ -23,6 +23,7 @@ EXPOSED = "exposed"
 NAMES_MAX = 5
 OMISSIONS_MAX = 3
 LINE_LENGTH_MAX = 1000
+_TROUBLES = {Baseline.CRASHING: "is crashing", Baseline.FAILED: "has failed", Baseline.UNHEALTHY: "is unhealthy"}
 
 
 class RollbackFacts(NamedTuple):
@@ -57,19 +58,43 @@ def described(changes: Mapping[str, str]) -> str:
 
 
 def about_exposed(services: Collection[str]) -> Omission:
-    """Return the warning that Compose would deploy held-back versions, because a tag or the file still leads to them."""
+    """Return the warning that Compose would deploy held-back versions, because a tag or the file leads to them."""
     text = f"A plain `docker compose up` would deploy that version of {listed(services)}, without a snapshot"
-    return Omission(key=EXPOSED, text=text, advice="Before you use `up`, put what runs into the Compose file.")
+    return Omission(key=EXPOSED, text=text, advice="Before any `up`, put what runs into the file.")
 
 
-def without_upgrade(state: UpgradeState, omissions: Sequence[Omission], refusals: Sequence[Omission]) -> Outcome:
+def about_troubles(troubles: Mapping[str, Baseline]) -> list[Omission]:
+    """Return a sentence for each service that does not work. The condition `failing` has the warning for that."""
+    return [
+        Omission(
+            key=f"trouble {service}",
+            text=f"{service} {_TROUBLES[baseline]}",
+            advice=f"Repair {listed(troubles)}.",
+            exit_code=ExitCode.SUCCESS if baseline is Baseline.UNHEALTHY else ExitCode.INCOMPLETE,
+            is_warning=False,
+        )
+        for service, baseline in troubles.items()
+    ]
+
+
+def without_containers(project: str, other_projects: Collection[str]) -> Outcome:
+    """Return the outcome for a project that has no containers. `other_projects` run from the same folder."""
+    facts = [f"Nothing was done, because {project} has no containers."]
+    advice = "Start it with `docker compose up -d`."
+    if other_projects:
+        facts.append(f"This folder runs under another name: {listed(other_projects)}.")
+        advice = f"Run `docker upgrade -p {min(other_projects)}`."
+    return Outcome(exit_code=ExitCode.INCOMPLETE, lines=tuple(map(_line, (*facts, f"To do: {advice}"))))
+
+
+def without_upgrade(state: UpgradeState, reasons: Sequence[Omission], troubles: Mapping[str, Baseline]) -> Outcome:
     """Return the outcome of a `docker upgrade` that has changed no container.
 
     Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have.
     """
-    reasons = (*refusals, *omissions)
-    result = f"{state.project} was not updated." if reasons else f"{state.project} is up to date."
-    outcome = _outcome(state.project, [result], [], reasons, state.breakage)
+    result = "was not updated" if reasons else "has no update" if troubles else "is up to date"
+    omissions = (*reasons, *about_troubles(troubles))
+    outcome = _outcome(state.project, [f"{state.project} {result}."], [], omissions, state.breakage)
     is_news = any(reason.is_warning and reason.key not in state.outcome.reasons for reason in reasons)
     return replace(outcome, is_news=is_news)
 
@@ -93,7 +118,12 @@ def dry_run(
 
 
 def kept(
-    project: str, upgrade: Upgrade, crashed: Collection[str], unrepaired: Sequence[str], breakage: Failure | None
+    project: str,
+    upgrade: Upgrade,
+    crashed: Collection[str],
+    unrepaired: Sequence[str],
+    troubles: Mapping[str, Baseline],
+    breakage: Failure | None,
 ) -> Outcome:
     """Return the report for an upgrade that has passed its check, so that the new version stays.
 
@@ -102,6 +132,7 @@ def kept(
         upgrade: The upgrade.
         crashed: The changed services that crashed during the upgrade, and then worked.
         unrepaired: A sentence without its full stop for each changed service that was broken before, and still is.
+        troubles: The other services that do not work.
         breakage: The error from an earlier failed upgrade or rollback, if it is still unresolved.
     """
     facts = [f"{project} was updated: {described(upgrade.changes)}."]
@@ -112,7 +143,9 @@ def kept(
         Omission(key=UNREPAIRED, text=f"As before, {text}", advice=advice, exit_code=ExitCode.INCOMPLETE)
         for text in unrepaired
     ]
-    return _outcome(project, facts, [], (*reasons, *_about_kills(upgrade), *upgrade.omissions), breakage)
+    return _outcome(
+        project, facts, [], (*reasons, *about_troubles(troubles), *_about_kills(upgrade), *upgrade.omissions), breakage
+    )
 
 
 def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, earlier: Failure | None) -> Failure:
@@ -203,9 +236,10 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         details.append("`docker upgrade` skips that version until there is another, or you use `--retry`.")
     if failure is None or upgrade is None:
         result = f"{project} was rolled back" + (f" to before upgrade {upgrade.number}." if upgrade else ".")
-        outcome = _outcome(project, [result, *data], [], facts.omissions, breakage)
+        outcome = _outcome(project, [result, *data], list(_about_lost_writes(state)), facts.omissions, breakage)
         return replace(outcome, details=tuple(map(_line, details)), reasons=(*outcome.reasons, HELD))
 
+    command = "docker upgrade --online" if upgrade.is_online else "docker upgrade"
     verb = "was interrupted" if failure.is_interruption else "has failed"
     result = f"The upgrade of {project} {verb}, and the old version works again"
     advice = []
@@ -217,12 +251,16 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         advice.append(f"If a migration is half done, {way_back}")
     elif rollback.may_have_written and upgrade.unsaved_data:
         advice.append("Check the data that was left out, because the new version could write it.")
-    if failure.is_timeout:
-        advice.append("If it only needs more time, run `docker upgrade --retry --timeout 1h`.")
+    advice += _about_lost_writes(state)
+    if failure.is_timeout and upgrade.is_online:
+        advice.append("If it only needs more time, repeat the command with `--retry --timeout 1h`.")
+    elif failure.is_timeout:
+        risk = "; a second failure then takes that hour's writes back" if upgrade.saved_data else ""
+        advice.append(f"If it only needs more time, run `docker upgrade --retry --timeout 1h`{risk}.")
     elif failure.is_interruption and rollback.held_versions:
-        advice.append("That was the second time in a row. Run `docker upgrade --retry`.")
+        advice.append(f"That was the second time in a row. Run `{command} --retry`.")
     elif not rollback.held_versions:
-        advice.append("Run `docker upgrade` again, unless a timer does.")
+        advice.append(f"Run `{command}` again, unless a timer does.")
     details.insert(0, f"The upgrade was: {described(upgrade.changes)}.")
     outcome = _outcome(
         project,
@@ -239,6 +277,17 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         reasons=(*outcome.reasons, HELD),
         container_id=next(iter(failure.container_ids), ""),
     )
+
+
+def _about_lost_writes(state: UpgradeState) -> Iterator[str]:
+    """Yield how to look at the writes that a rollback has taken back, if a service was working before the upgrade."""
+    rollback = state.rollback
+    assert rollback is not None
+    saved = [name for name in rollback.restored_volumes if name not in rollback.new_volumes]
+    if state.data_restored_at and saved and any(member.baseline is Baseline.WORKING for member in rollback.wanted):
+        source = saved[0] if len(saved) == 1 else "VOLUME_OR_FOLDER"
+        command = f"docker volume create -o from={source}@{rollback.keep_as} copy"
+        yield f"To see those writes, run `{command}`, and mount `copy`."
 
 
 def _way_back_for_data(state: UpgradeState) -> str:
@@ -279,9 +328,8 @@ def about_data(state: UpgradeState, upgrade: Upgrade | None, other_writers: Sequ
 def _about_kills(upgrade: Upgrade) -> Iterator[Omission]:
     if names := listed(upgrade.killed_services):
         text = f"{names} did not stop in time and was killed, so the snapshot lacks what it had only in memory"
-        yield Omission(
-            key="killed", text=text, advice=f"Give {names} a longer `stop_grace_period`, or its `stop_signal`."
-        )
+        advice = f"Give {names} `init: true`. If that does not help, set its `stop_signal` or `stop_grace_period`."
+        yield Omission(key="killed", text=text, advice=advice)
 
 
 def _outcome(

@@ -37,7 +37,7 @@ from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.local_tags import has_its_tags, running_tags, tag_of, tagged_id
 from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
-from engine.planning.upgrade.messages import HELD, about_exposed, listed, utc_minute
+from engine.planning.upgrade.messages import HELD, about_exposed, described, listed, utc_minute
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
@@ -133,15 +133,17 @@ class UpgradePlan:
         wanted = self._wanted[name]
         containers = self._deployed.get(name, [])
         if self._is_pruned_job(name):
-            return ""
+            is_held = any(version.settings for version in self._held_versions_of(name))
+            return "new version" if is_held else ""
         if not containers or not wanted.replicas:
             return "removed" if containers else "new" if wanted.replicas else ""
         image_id = self.images.id_of(wanted.image)
         mounted_ids = sorted(map(self.images.id_of, wanted.mounted_images))
         for container in containers:
             if container.image_id != image_id:
-                old, new = self._version_label(container.image_id), self._version_label(image_id)
-                return f"{old} to {new}" if old and new and old != new else "new image"
+                labels = self._version_label(container.image_id), self._version_label(image_id)
+                tags = (tag_of(image).rpartition(":")[2] for image in (container.config.image, wanted.image))
+                return _from_to(*labels) or _from_to(*tags) or "new image"
             if sorted(point.image_id for point in container.mounts if point.image_id) != mounted_ids:
                 return "new mounted image"
             if wanted.hash not in ("", (container.config.labels or {}).get(CONFIG_HASH_LABEL)):
@@ -242,7 +244,7 @@ class UpgradePlan:
             if outdated := with_dependents([name], needs) & self.selected & self._own_changes.keys():
                 text = f"Not updated: {listed(outdated)}, because {name} is stopped"
                 advice = f"Start it with `docker compose start {name}` if you want the update."
-                yield Omission(key=f"stopped {name}", text=text, advice=advice)
+                yield refusal(f"stopped {name}", text, advice)
 
     def _omissions_of(self, part: Sequence[str]) -> Iterator[Omission]:
         """Yield each reason for which a part cannot be updated."""
@@ -263,7 +265,10 @@ class UpgradePlan:
             )
             advice = f"{broken} does not work. Repair it, or run `docker upgrade --retry`." if broken else ""
             text = f"{subject} the new version of {listed(held)} was rolled back before"
-            yield Omission(key=HELD, text=text, advice=advice)
+            yield refusal(HELD, text, advice)
+            if waiting := {name: self._own_changes[name] for name in part if name in self._own_changes.keys() - held}:
+                text = f"{described(waiting)} waits for {listed(held)}"
+                yield refusal(f"waiting {listed(waiting)}", text, f"Pin {listed(held)} to the version that runs.")
             if exposed := list(filter(self._is_exposed, held)):
                 yield about_exposed(exposed)
         else:
@@ -351,13 +356,15 @@ class UpgradePlan:
         """
 
         def is_held(name: str) -> bool:
-            same = filter(self._version_of(name).is_same, self._state.held_versions)
             # A version without settings is an image alone, which the service may have got since.
-            return any(version.settings or self._new_release(name) for version in same)
+            return any(version.settings or self._new_release(name) for version in self._held_versions_of(name))
 
-        held = set(filter(is_held, (*self._own_changes, *filter(self._is_pruned_job, part))))
+        held = set(filter(is_held, self._own_changes))
         releases = set(map(self._new_release, held)) - {""}
         return {name for name in part if name in held or self._new_release(name) in releases}
+
+    def _held_versions_of(self, name: str) -> list[Version]:
+        return list(filter(self._version_of(name).is_same, self._state.held_versions))
 
     def _new_release(self, name: str) -> str:
         """Return the source and version of a service's new image, or else its id; "" if it gets no new image."""
@@ -427,11 +434,15 @@ class UpgradePlan:
         """Yield remarks about what the upgrade ignores, such as services that are not in the Compose file."""
         if unknown := [name for name in self.selected if self._wanted[name].replicas and not self._wanted[name].hash]:
             yield f"Only the images of {listed(unknown)} were compared, because Compose computes the settings at `up`."
-        if pruned := list(filter(self._is_pruned_job, self.selected)):
+        if pruned := list(filter(self._is_pruned_job, self.selected - self._own_changes.keys())):
             yield f"Not compared, because no container shows what they ran: the jobs {listed(pruned)}."
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
             yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
         yield from unmatched_labels(self._facts.inventory, self._wanted)
+
+
+def _from_to(old: str, new: str) -> str:
+    return f"{old} to {new}" if old and new and old != new else ""
 
 
 def _about_pulls(left_out: Collection[str], errors: Mapping[str, str]) -> Omission:

@@ -30,6 +30,18 @@ from tests.support.upgrade.site import (
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 both_versions_of_compose = pytest.mark.parametrize("is_current", [True, False], ids=["current", "debian"])
+LIKE_MACOS = """\
+import errno, os
+for name in dir(os):
+    if name in ("O_PATH", "O_TMPFILE", "O_NOATIME", "memfd_create", "pidfd_open", "pipe2") or name.endswith("xattr"):
+        delattr(os, name)
+def unlink(path, *, dir_fd=None, real=os.unlink):
+    try:
+        real(path, dir_fd=dir_fd)
+    except IsADirectoryError:
+        raise PermissionError(errno.EPERM, "Operation not permitted") from None
+os.unlink = unlink
+"""
 
 
 def started_at(site: Site, name: str) -> str:
@@ -53,7 +65,7 @@ def test_a_good_version_is_kept_and_a_bad_one_goes_back_with_its_data(deploy: De
         row for row in site.engine.json("/snapshots") if row["Volume"].endswith("/db") and "rollback" in row["Name"]
     )
     assert "migrated" in site.engine.out("snapshot", "export", f"{saved['Volume']}@{saved['Name']}")
-    assert "was rolled back before" in site.upgrade(0)
+    assert "was rolled back before" in site.upgrade(1)
 
     site.app["command"] = shell(f"{MIGRATE}; {SERVE}")
     starts = {name: started_at(site, name) for name in site.services}
@@ -114,7 +126,52 @@ def test_a_service_behind_a_shell_saves_its_data_and_one_that_is_killed_is_named
     site.app["environment"] = ["VERSION=2"]
     report = site.upgrade(0)
     assert site.rows == {"order", "flushed"}
-    assert "\ndeaf did not stop in time and was killed" in report and "To do: Give deaf a longer" in report
+    assert "\ndeaf did not stop in time and was killed" in report and "To do: Give deaf `init: true`" in report
+
+
+def test_a_cron_that_is_killed_at_each_stop_is_cured_by_the_advice(deploy: Deploy) -> None:
+    cron = service("touch /dev/ready; exec crond -f -c /tmp", stop_signal="SIGTERM", stop_grace_period="2s")
+    site = deploy({"app": cron | {"volumes": ["./db:/data"]}})
+    site.app["init"] = True
+    assert "Give app `init: true`" in site.upgrade(0)
+    site.app["environment"] = ["VERSION=2"]
+    assert "To do: nothing." in site.upgrade(0)
+
+
+@both_versions_of_compose
+def test_a_command_with_a_line_break_after_its_quote_is_no_change(deploy: Deploy, is_current: bool) -> None:
+    site = deploy({"app": service(command=f'sh -c "\n  {SERVE}\n"\n')}, is_current=is_current)
+    assert "is up to date" in site.upgrade(0)
+
+
+def test_a_failed_hook_is_named(deploy: Deploy) -> None:
+    site = deploy({"app": service()})
+    for kind in ("pre_start", "post_start"):
+        site.services["app"] = site.app | {kind: [{"command": shell("exit 3")}]}
+        assert f"\na `{kind}` hook of app has " in site.upgrade(3)
+    site.services["app"] = site.app | {"pre_stop": [{"command": shell("exit 3")}]}
+    assert "A `pre_stop` hook of app has failed" in site.upgrade(3)
+
+
+@both_versions_of_compose
+def test_a_run_that_lacks_a_file_or_the_name_of_the_project_says_so(deploy: Deploy, is_current: bool) -> None:
+    site = deploy({"app": service()}, is_current=is_current)
+    site.compose.write(prod_yaml="services: {app: {environment: [AUTH=on]}}")
+    options = ["-f", f"{site.folder}/compose.yaml", "-f", f"{site.folder}/prod.yaml"]
+    site.compose(*options, "up", "-d")
+    assert f"add the options `{' '.join(options)}`" in site.upgrade(1)
+    assert "is up to date" in site.upgrade(0, *options)
+    site.compose.write(_env="COMPOSE_FILE=compose.yaml:prod.yaml")
+    assert "is up to date" in site.upgrade(0)
+    assert "To do: Run `docker upgrade -p shop`." in site.upgrade(1, "-p", "other")
+
+
+def test_the_client_needs_no_calls_of_linux(deploy: Deploy) -> None:
+    site = deploy({"app": service()})
+    plugin = Path(site.engine.environment["DOCKER_CONFIG"], "cli-plugins/docker-upgrade")
+    plugin.write_text(plugin.read_text().replace("import sys\n", f"import sys\n{LIKE_MACOS}"))
+    site.app["environment"] = ["VERSION=2"]
+    assert "shop was updated" in site.upgrade(0)
 
 
 def test_a_service_that_was_down_before_is_named_and_does_not_hold_the_release_back(deploy: Deploy) -> None:
@@ -319,9 +376,9 @@ def test_a_failure_of_the_client_is_a_warning_and_a_stopped_service_is_left_alon
         assert problem in site.condition("upgrade")
     site.services["app"] = site.app | {"environment": ["VERSION=2"]}
     site.compose("stop", "app")
-    assert "because app is stopped" in site.upgrade(0, "-f", "compose.yaml") and site.condition("upgrade")
+    assert "because app is stopped" in site.upgrade(1, "-f", "compose.yaml") and site.condition("upgrade")
     site.compose("down")
-    assert "has no containers" in site.upgrade(0) and not site.condition("upgrade")
+    assert "has no containers" in site.upgrade(1) and not site.condition("upgrade")
 
 
 def test_an_upgrade_waits_for_another_and_leaves_inactive_profiles_alone(deploy: Deploy) -> None:
@@ -350,7 +407,7 @@ def test_a_version_includes_the_images_of_mounts_and_hooks(deploy: Deploy) -> No
     site.app["volumes"].append({"type": "image", "source": "code", "target": "/code"})
     site.app["pre_start"] = [{"image": "migrations", "command": shell("env | grep FIXED=1")}]
     site.upgrade(3)
-    assert "was rolled back before" in site.upgrade(0)
+    assert "was rolled back before" in site.upgrade(1)
     site.engine.request(
         "POST", "/images/load", image_of(busybox_layer(), Env=["FIXED=1"]).docker_archive("migrations:latest")
     )
@@ -389,7 +446,7 @@ def test_a_provider_does_not_hide_that_a_version_was_rolled_back(deploy: Deploy,
     site.engine.request("POST", "/images/load", image_of(busybox_layer(), Env=["A=2"]).docker_archive("busybox:latest"))
     assert "Only the images of app were compared" in site.upgrade(0)
     site.engine.cli("rollback", "shop")
-    assert "was rolled back before" in site.upgrade(0)
+    assert "was rolled back before" in site.upgrade(1)
 
 
 def test_compose_up_takes_no_snapshot_and_undo_brings_back_what_it_has_replaced(deploy: Deploy) -> None:

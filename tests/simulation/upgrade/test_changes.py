@@ -128,7 +128,7 @@ def test_an_image_that_is_too_young_waits_without_a_warning(tell: Any) -> None:
 def test_a_stopped_service_and_its_dependents_are_not_updated(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.stop("db")
-        names, output = await started_by(shop, BOTH)
+        names, output = await started_by(shop, BOTH, 1)
         assert (names, await shop.conditions()) == ("wiki", ["upgrade warning"])
         assert "Not updated: app, because db is stopped" in output
 

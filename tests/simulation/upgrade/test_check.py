@@ -92,7 +92,18 @@ def test_a_service_that_was_crashing_before_prevents_nothing(tell: Any) -> None:
     file = {"app": PLAIN, "other": Service(behaviour=CRASH)}
 
     async def story(shop: Shop) -> None:
-        assert (await shop.upgrade(changed(file, "app"))).exit_code == 0
+        result = await shop.upgrade(changed(file, "app"))
+        assert (result.exit_code, await shop.history()) == (1, ["kept"]) and "other is crashing" in result.message
+
+    tell(story, file)
+
+
+def test_a_worker_that_did_not_listen_at_the_last_upgrade_is_not_awaited(tell: Any) -> None:
+    file = {"app": PLAIN, "worker": Service(exposed=(80,), depends_on={"app": STARTED})}
+
+    async def story(shop: Shop) -> None:
+        assert "still starting" in (await shop.upgrade(changed(file, "app", behaviour=CRASH))).output
+        assert "still starting" not in (await shop.upgrade(changed(file, "app"))).output
 
     tell(story, file)
 

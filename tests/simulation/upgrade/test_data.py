@@ -104,7 +104,7 @@ def test_what_a_hook_has_written_goes_back(tell: Any) -> None:
         hook = replace(SHOP["migrate"], writes=DAMAGED, behaviour=Behaviour(after_s=1, code=1))
         result = await shop.upgrade(changed(SHOP, "app", hook=hook))
         assert (result.exit_code, shop.running()) == (3, (1, ORDERS))
-        assert "a hook of app has exited with code 1" in result.message
+        assert "a `pre_start` hook of app has exited with code 1" in result.message
 
     tell(story)
 

@@ -126,7 +126,7 @@ def test_only_the_version_that_has_failed_is_held_back(tell: Any) -> None:
         file = changed(BAD, "wiki")
         assert (await shop.upgrade(file)).exit_code == 3
         result = await shop.upgrade(file)
-        assert result.exit_code == 0 and "was updated: wiki" in result.message and SKIPPED in result.message
+        assert result.exit_code == 1 and "was updated: wiki" in result.message and SKIPPED in result.message
 
     tell(story)
 
@@ -166,7 +166,7 @@ def test_the_image_of_a_version_that_has_failed_goes_to_no_other_service(tell: A
         await shop.install(file)
         await shop.add_image("app", "2")
         bad = changed(file, "app", behaviour=CRASH)
-        assert [(await shop.upgrade(bad)).exit_code for _ in range(2)] == [3, 0]
+        assert [(await shop.upgrade(bad)).exit_code for _ in range(2)] == [3, 1]
         assert shop.state("worker").image_id == old
 
     tell(story, {})

@@ -46,7 +46,7 @@ def test_a_bad_version_is_rolled_back_with_its_data_and_skipped_until_there_is_a
 
         runs = shop.state("app").run
         result = await shop.upgrade(BAD)
-        assert (result.exit_code, shop.state("app").run, await shop.conditions()) == (0, runs, WARNING)
+        assert (result.exit_code, shop.state("app").run, await shop.conditions()) == (1, runs, WARNING)
         assert "was rolled back before" in result.message
         assert (await shop.upgrade(BAD, Retry=True)).exit_code == 3
         assert ((await shop.upgrade(GOOD)).exit_code, await shop.conditions()) == (0, [])
@@ -71,7 +71,7 @@ def test_a_run_without_a_change_starts_and_stops_nothing(tell: Any, file: Any, o
 def test_a_project_without_containers_is_not_started(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.down()
-        assert ((await shop.upgrade(GOOD)).exit_code, await shop.ps(), await shop.conditions()) == (0, {}, [])
+        assert ((await shop.upgrade(GOOD)).exit_code, await shop.ps(), await shop.conditions()) == (1, {}, [])
 
     tell(story)
 
@@ -138,7 +138,7 @@ def test_a_message_names_the_service_that_failed_first_and_the_data_that_was_lef
         lines = result.message.splitlines()
         assert (result.exit_code, lines[1]) == (3, "vpn has exited with code 1.")
         assert "Left out, and not restored: /tv." in lines and "To do: nothing." not in lines
-        assert len(result.message) < 500
+        assert len(result.message) < 650
 
     tell(story, file)
 
@@ -197,5 +197,37 @@ def test_a_reboot_raises_no_condition(tell: Any, is_orderly: bool) -> None:
         for _ in range(10):
             assert await shop.conditions() == []
         assert shop.running() == (2, MIGRATED)
+
+    tell(story)
+
+
+def test_a_project_with_a_crashing_service_is_not_called_up_to_date(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.crash("wiki", for_good=True)
+        await trio.sleep(3)
+        result = await shop.upgrade(SHOP)
+        assert result.exit_code == 1 and "shop has no update.\nwiki is crashing.\nTo do: Repair wiki." in result.message
+        assert (await shop.upgrade(GOOD, Only=["app"])).exit_code == 0
+
+    tell(story)
+
+
+def test_an_update_that_waits_behind_a_held_back_service_is_named(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        file = changed(SHOP, "db", behaviour=CRASH)
+        assert "`docker volume create -o from=" in (await shop.upgrade(file)).message
+        message = (await shop.upgrade(changed(file, "app"))).message
+        assert "app (new settings) waits for db." in message and "Pin db to the version that runs." in message
+
+    tell(story)
+
+
+def test_a_job_stays_held_back_when_its_container_is_pruned(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        file = changed(SHOP, "migrate", behaviour=CRASH)
+        await shop.upgrade(file)
+        await shop.world.ask("POST", "/containers/prune", status=200)
+        assert "migrate was rolled back before" in (await shop.upgrade(file)).message
+        assert (await shop.upgrade(file, Retry=True)).exit_code == 3
 
     tell(story)
