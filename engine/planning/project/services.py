@@ -33,6 +33,7 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         networks: The keys of its networks in the file.
         depends_on: The condition for each service that it depends on, such as `service_healthy`.
         shares_with: The services whose namespaces or volumes it uses. Compose replaces it together with them.
+        restarts_with: The services on which it depends with `restart: true`.
         labels: Its labels that begin with `ishmael.`.
         refreshed: The names of the service's images that `docker compose pull` always pulls.
         required: The names of the service's images that are pulled only if they are missing.
@@ -47,6 +48,7 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     networks: tuple[str, ...] = ()
     depends_on: dict[str, str] = {}
     shares_with: tuple[str, ...] = ()
+    restarts_with: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     refreshed: tuple[str, ...] = ()
     required: tuple[str, ...] = ()

@@ -186,9 +186,12 @@ class _CrashLoops:
         self._history = history
         self._first_crash_s: dict[ContainerID, float] = {}
         self._excused_exits: dict[ContainerID, int] = {}
+        self._unready: set[str] = set()
 
     def add(self, observations: Sequence[Observation], statuses: Sequence[_Status], now_s: float) -> None:
-        unready = {status.service for status in statuses if self._may_become_ready(status)}
+        were_unready = self._unready  # They may have become ready only just now.
+        self._unready = {status.service for status in statuses if self._may_become_ready(status)}
+        unready = self._unready | were_unready
         for state in (observation.state for observation in observations):
             if (service := service_name(state.config.labels)) not in self._changed:
                 continue

@@ -75,8 +75,9 @@ class UpgradePlan:
         selected: The services of the parts that the user has asked for.
         omissions: The reasons why some selected services are not updated.
         left_out: The services of the parts that are not updated as a whole for one of those reasons.
-        services: The services to pass to `compose up`: those of the parts that change. Services that a user has
-            stopped, and those that depend on them, are neither here nor in `left_out`.
+        services: The services to pass to `compose up`: those of the parts that change, or with `--online` those
+            that `up` needs. Services that a user has stopped, and those that depend on them, are neither here nor in
+            `left_out`.
         orphans: The containers to remove, because their services are no longer in the file.
         changes: What changes, by service. If it is empty, the run stops and starts nothing.
     """
@@ -118,6 +119,8 @@ class UpgradePlan:
         if unpulled:
             self.omissions.append(_about_pulls(waiting_for_pull, unpulled))
             self.left_out |= waiting_for_pull
+        if request.online:
+            self.services = self._needed_online()
 
         self._orphaned = sorted(self._deployed.keys() - wanted.keys() - set(request.inactive))
         # An orphan may be the former name of a service that is not updated.
@@ -163,6 +166,17 @@ class UpgradePlan:
         own = {name: change for name, change in self._own_changes.items() if name in self.services}
         replaced = with_dependents(own, {name: self._wanted[name].shares_with for name in self.services})
         return {name: own.get(name, "recreated") for name in sorted(replaced)}
+
+    def _needed_online(self) -> set[str]:
+        """Return the changed services, those that the file restarts with them, and the dependencies of both.
+
+        Compose awaits, and records in a container's labels, only the dependencies that it is given. Version 2.26
+        restarts every dependent service that it is given.
+        """
+        wanted = {name: self._wanted[name] for name in self.services}
+        restarted = with_dependents(self._changes(), {name: service.restarts_with for name, service in wanted.items()})
+        needed_by = {name: [other for other in wanted if name in wanted[other].depends_on] for name in wanted}
+        return with_dependents(restarted, needed_by)
 
     def _version_label(self, image_id: str) -> str:
         image = self._views.images.get(image_id)

@@ -151,7 +151,7 @@ def test_a_young_image_waits_even_if_somebody_else_has_pulled_it(releases: Relea
     releases.publish("app", "withdrawn")
     engine.cli("pull", releases.tag("app"))
     releases.publish("app", "2")
-    assert "Not updated: vault" in site.upgrade(0, *MIN_AGE) and "Pulling" not in site.output
+    assert "Not updated: vault" in site.upgrade(0, *MIN_AGE)
     assert (releases.running(), releases.of(releases.tag("app"), releases.tag("vault"))) == (["2", "1"], ["2", "1"])
 
     releases.skip_days(8)

@@ -74,6 +74,25 @@ def test_a_good_version_is_kept_and_a_bad_one_goes_back_with_its_data(deploy: De
     assert (site.rows, site.condition("upgrade")) == ({"order", "migrated"}, "")
 
 
+@both_versions_of_compose
+def test_an_online_upgrade_restarts_only_what_changes_and_leaves_the_data(deploy: Deploy, is_current: bool) -> None:
+    follower = service(depends_on={"app": {"condition": "service_started", "restart": True}})
+    site = deploy(shop() | {"proxy": service(depends_on=["app"]), "follower": follower}, is_current=is_current)
+    starts = {name: started_at(site, name) for name in site.services}
+    site.app["environment"] = ["VERSION=2"]
+    site.upgrade(0, "--online")
+    assert [name for name in starts if started_at(site, name) == starts[name]] == ["db", "proxy"]
+    assert "db:service_healthy" in site.inspect()["Config"]["Labels"]["com.docker.compose.depends_on"]
+
+    site.app |= {"command": shell(f"{MIGRATE}; exit 1"), "restart": "no"}
+    assert "`docker rollback --with-data --to 2 shop`" in site.upgrade(3, "--online")
+    assert (site.rows, started_at(site, "db")) == ({"order", "migrated"}, starts["db"])
+    command = site.engine.out("rollback", "--with-data", "shop").rpartition("To see those writes, run `docker ")[2]
+    assert site.rows == {"order"} and "VERSION=2" in site.inspect()["Config"]["Env"]
+    site.engine.cli(*command.partition("`")[0].split())
+    assert "migrated" in site.engine.out("run", "--rm", "-v", "copy:/data", "busybox", "cat", "/data/rows")
+
+
 def test_a_service_that_stays_up_without_its_port_is_rolled_back(deploy: Deploy) -> None:
     app = service("httpd -p 80; exec sleep 1000", healthcheck={"disable": True}, ports=["80"], depends_on=["db"])
     site = deploy({"app": app, "db": database()}, timeout_s=SHORT_S)
