@@ -48,6 +48,7 @@ nav:
           - guides/undo.md
           - guides/snapshots.md
           - guides/updates.md
+          - guides/deploy-from-ci.md
           - guides/project-backups.md
           - guides/backup.md
       - Run a server:
