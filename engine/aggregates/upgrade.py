@@ -88,11 +88,6 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return {member.container_id for member in self.members}
 
     @property
-    def stopped_services(self) -> tuple[str, ...]:
-        """The services that `compose stop` is run for."""
-        return tuple(name for name in self.services if name in self.changes or not self.is_online)
-
-    @property
     def checked_members(self) -> tuple[Member, ...]:
         """The project's old containers, limited to the services that the engine checks after the upgrade.
 

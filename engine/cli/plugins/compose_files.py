@@ -14,6 +14,7 @@ from pathlib import Path
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose
 from engine.cli.plugins.projects import COMPOSE, containers_with, folder_of
+from engine.lib.files import is_file
 
 _FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _OVERRIDE_NAMES = tuple(f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml"))
@@ -56,4 +57,4 @@ def _default_files(start: Path) -> list[str]:
 
 
 def _existing(paths: Iterable[str]) -> list[str]:
-    return list(filter(os.path.isfile, paths))
+    return list(filter(is_file, paths))

@@ -99,13 +99,22 @@ class UpgradePlanner:
         of_services = (state for state in run.plan.containers if service_name(state.config.labels) in run.plan.services)
         return [*of_services, *run.plan.orphans]
 
-    def _must_stop(self, run: Run, state: ContainerState) -> bool:
-        name = service_name(state.config.labels)
-        return name in run.plan.changes or (name in run.plan.services and not run.request.online)
+    def _stopped_services(self, run: Run) -> set[str]:
+        """Return the services that `compose stop` is run for.
+
+        In an online upgrade, a changed service that writes no saved data runs on until `compose up` replaces it.
+        """
+        if not run.request.online:
+            return run.plan.services
+        saved = list(map(data_of, run.survey.snapshot_trees))
+        writers = {service_name(state.config.labels) for state in run.plan.containers if self._writes(state, saved)}
+        return writers & run.plan.services & run.plan.changes.keys()
 
     def assignment(self, run: Run) -> Assignment:
         config = self._settings.config
-        stopped = [state for state in self._replaced(run) if self._must_stop(run, state)]
+        services = self._stopped_services(run)
+        stopped = [state for state in run.plan.containers if service_name(state.config.labels) in services]
+        stopped += run.plan.orphans
         if not config.can_pause:
             saved = list(map(data_of, run.survey.snapshot_trees))
             stopped += (state for state in run.plan.containers if self._writes(state, saved))
@@ -115,6 +124,7 @@ class UpgradePlanner:
             sources=self._surveyor.snapshot_sources(run.survey),
             left_out=run.survey.left_out,
             selected=run.plan.selected,
+            stopped_services=sorted(services),
             stopped_ids={state.container_id for state in stopped},
             orphan_ids=[state.container_id for state in run.plan.orphans],
             tags=run.plan.images.tags_to_set(run.plan.services),
@@ -129,7 +139,7 @@ class UpgradePlanner:
         saved_names = tuple(data.name for data in saved_data)
         absent_names = tuple(tree.source for tree in survey.inventory.trees(Method.SNAPSHOT) if not tree.exists)
         writers = (state for state in plan.containers if state.alive and self._writes(state, saved_data))
-        paused = {service_name(writer.config.labels) for writer in writers if not self._must_stop(run, writer)}
+        paused = {service_name(writer.config.labels) for writer in writers} - self._stopped_services(run)
         return Upgrade(
             number=state.count + 1,
             began_at=self._store.clock.now_ns(),

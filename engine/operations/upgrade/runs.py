@@ -203,7 +203,7 @@ class UpgradeRuns:
         try:
             await send(upgrade)
             await send(f"Updating {messages.described(upgrade.changes)}.")
-            if connected := set(upgrade.stopped_services) - upgrade.changes.keys():
+            if connected := set(session.assignment.stopped_services) - upgrade.changes.keys():
                 await send(f"Also restarting, for a consistent snapshot: {', '.join(sorted(connected))}.")
             return await self._follow(session, run, upgrade, lock, send)
         finally:
@@ -218,7 +218,7 @@ class UpgradeRuns:
                 session.fail(_CLIENT_GONE)
             if (step_run := session.step_run) is not None and step_run is not sent_step:
                 sent_step, step = step_run, step_run.step
-                services = upgrade.services if step is Step.UP else upgrade.stopped_services
+                services = upgrade.services if step is Step.UP else session.assignment.stopped_services
                 await send(Instruction(step, session.token, services))
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status

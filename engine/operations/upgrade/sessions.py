@@ -42,6 +42,7 @@ class Assignment(NamedTuple):
         sources: The volumes and folders that get a snapshot.
         left_out: For each folder among `sources`, the paths in it that the snapshot excludes.
         selected: The services that the user has asked for.
+        stopped_services: The services that `compose stop` is run for.
         stopped_ids: The containers that must not run during the snapshot. The other writers are paused.
         orphan_ids: The containers to remove.
         tags: The tags to set before `compose up`, each with the `name@digest` or the id of its image.
@@ -52,6 +53,7 @@ class Assignment(NamedTuple):
     sources: Sequence[VolumeState | Folder]
     left_out: Mapping[str, tuple[str, ...]]
     selected: Collection[str]
+    stopped_services: Sequence[str]
     stopped_ids: Collection[ContainerID]
     orphan_ids: Collection[ContainerID]
     tags: Mapping[str, str]

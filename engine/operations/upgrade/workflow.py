@@ -163,7 +163,7 @@ class UpgradeWorkflow:
             await until_first(stop_services, partial(self._observer.pass_stop_signals_on, assignment.stopped_ids))
 
         async def stop_services() -> None:
-            if upgrade.stopped_services and (problem := await self._run_stop(session, upgrade)):
+            if assignment.stopped_services and (problem := await self._run_stop(session, upgrade)):
                 session.fail(Failure(cause=problem, is_interruption=True))
                 await trio.lowlevel.checkpoint()
             states = filter(None, map(store.views.containers.get, assignment.stopped_ids))
@@ -192,9 +192,8 @@ class UpgradeWorkflow:
             await self._containers.remove(state, cause, force=True, volumes=False, requester=upgrade.by)
         await self._tags.point(session.assignment.tags, cause)
         if upgrade.services:
-            await until_first(
-                *(partial(task, session, check) for task in (self._run_up, self._watch_up, self._watch_hooks))
-            )
+            tasks = (partial(task, session, check) for task in (self._run_up, self._watch_up, self._watch_hooks))
+            await until_first(*tasks, partial(self._observer.pass_stop_signals_on, upgrade.container_ids))
         else:
             session.skip_up()
         await trio.lowlevel.checkpoint()
@@ -215,7 +214,9 @@ class UpgradeWorkflow:
         while (up := await session.run_step(Step.UP)).exit_code:
             code = up.exit_code
             if up.failed_hook in session.assignment.selected:
-                check.note_failed_hook(up.failed_hook, f"a `post_start` hook of {up.failed_hook} has failed")
+                is_stopped_already = up.failed_hook in session.assignment.stopped_services
+                kinds = "`post_start`" if is_stopped_already else "`pre_stop` or `post_start`"
+                check.note_failed_hook(up.failed_hook, f"a {kinds} hook of {up.failed_hook} has failed")
             if not await self._may_repeat_up(session.project, check):
                 failure = check.failure_of_up(f"has failed with exit code {code}")
                 is_killed = not 0 < code <= _SIGNALLED and not failure.services

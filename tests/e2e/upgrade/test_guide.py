@@ -24,11 +24,13 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
     with running_engine(*waits) as engine, standing_in(engine.name), running_registry(tmp_path / "hub") as registry:
         install_clients(engine)
 
-        def run_timer(options: str = "") -> str:
+        def run_timer(options: str = "", exit_code: int = 0) -> str:
             script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
             path = f"{Path(tool('docker')).parent}:{os.environ['PATH']}"
             environment = engine.environment | {"OPTIONS": options, "PATH": path}
-            return subprocess.check_output(["bash", "-ec", f"{script} 2>&1"], env=environment, text=True)
+            done = subprocess.run(["bash", "-ec", f"{script} 2>&1"], env=environment, text=True, stdout=subprocess.PIPE)
+            assert done.returncode == exit_code, done.stdout
+            return done.stdout
 
         replace = {"registry.example.com": registry.address, "/srv/wiki": folder}
         with Guide("guides/updates.md", tmp_path, replace) as guide:
@@ -46,7 +48,7 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             explanation = engine.out("why", "wiki")
             assert re.search(rf"last output +cannot migrate.*snapshot +{folder}/config.*held back", explanation, re.S)
             assert "the engine rolled wiki back with its data" in engine.out("why", "wiki-wiki-1")
-            assert "was rolled back before" in run_timer("--timeout 1h")
+            assert "was rolled back before" in run_timer("--timeout 1h", 1)
             guide.run(engine, "Go back later")
         assert engine.json("/containers/wiki-wiki-1/json")["Id"] == first
         assert engine.replay("verify").returncode == 0

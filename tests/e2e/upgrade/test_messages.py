@@ -87,7 +87,7 @@ def test_each_night_with_news_gives_one_text(phone: Phone) -> None:
     site.upgrade(1)  # It skips that version, which is no news.
     site.app["command"] = shell(SERVE)
     site.app["pre_start"] = [{"command": shell(f"{MIGRATE}-again; {GATE}")}]
-    with site.upgrading(None) as process:
+    with site.upgrading(None, "--retry") as process:
         site.engine.wait_for(lambda: "migrated-again" in site.rows, COMMAND_S)
         os.killpg(process.pid, signal.SIGKILL)
     assert phone.next_text()[0] == "The upgrade of shop was interrupted, and the old version works again."

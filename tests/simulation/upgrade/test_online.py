@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.simulation.upgrade.compose import changed
+from tests.simulation.upgrade.compose import Service, changed
 from tests.simulation.upgrade.shop import BAD, CRASH, DAMAGED, DAY_S, GOOD, MIGRATED, ORDERS, VOLUME, Shop
 
 
@@ -66,3 +66,22 @@ def test_an_old_version_that_fails_on_the_present_data_is_an_error_with_a_way_ou
         assert ((await shop.roll_back("with-data=1&to=1")).exit_code, shop.running()) == (0, (1, ORDERS))
 
     tell(story)
+
+
+@pytest.mark.parametrize(("mounts", "is_stopped"), [((), False), (("uploads:/uploads",), True)])
+def test_a_changed_service_is_stopped_for_the_snapshot_only_if_it_writes_data(
+    tell: Any, mounts: tuple[str, ...], is_stopped: bool
+) -> None:
+    file = {"db": Service(mounts=(f"{VOLUME}:/data",)), "app": Service(mounts=mounts)}
+
+    async def story(shop: Shop) -> None:
+        def note_state(request: str) -> None:
+            if "/containers/create" in request:
+                were_alive.append(shop.state("app").alive)
+
+        were_alive: list[bool] = []
+        shop.on_request = note_state
+        assert (await shop.upgrade(changed(file, "app"), Online=True)).exit_code == 0
+        assert were_alive == [not is_stopped]
+
+    tell(story, file)

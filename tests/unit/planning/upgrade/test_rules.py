@@ -65,7 +65,7 @@ def test_a_tag_that_never_ages_is_a_warning(views: Views, waiting_since: int, is
     plan = plan_of(views, WantedService(image="shop", hash="1"), state, min_age=10, answers={"shop": answer})
     outcome = messages.without_upgrade(state, plan.omissions, {})
     assert (plan.changes, outcome.exit_code, bool(outcome.warning)) == ({}, 0, is_warning)
-    assert not messages.without_upgrade(replace(state, outcome=outcome), plan.omissions, ()).is_news
+    assert not messages.without_upgrade(replace(state, outcome=outcome), plan.omissions, {}).is_news
 
 
 def test_a_job_extends_the_deadline_by_at_most_90_minutes() -> None:
