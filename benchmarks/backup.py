@@ -8,9 +8,11 @@ bytes are counted.
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import random
 import time
+from contextlib import redirect_stdout
 from pathlib import Path
 
 from engine.lib.removal import temporary_folder
@@ -39,11 +41,10 @@ def size_of(folder: Path) -> int:
 def measure(size_mb: int, repositories: Path) -> None:
     dice = random.Random(0)
     count = (size_mb * 1_000_000 - LARGE_BYTES) // SMALL_BYTES
-    with engine_on("ext4", 5 * size_mb // 1000 + 2) as engine:
+    with engine_on("ext4", 5 * size_mb // 1000 + 2) as engine, redirect_stdout(io.StringIO()):
         engine.load_busybox()
         (folder := repositories / "projects").mkdir()
         server = Server(engine, folder)
-        server.environment["RESTIC_CACHE_DIR"] = str(repositories / "cache")
         data = folder / "shop/data"
         small = [data / f"{number // 100}/{number}" for number in range(count)]
         for path in small:
@@ -52,9 +53,12 @@ def measure(size_mb: int, repositories: Path) -> None:
         (data / "large").write_bytes(dice.randbytes(LARGE_BYTES))
         server.deploy("shop", {"app": service("exec 3>>/data/large", volumes=["./data:/data"])})
         commands = {"docker backup": "docker backup", "restic": "restic backup $PWD"}
-        scripts = {name: f"cd shop; export RESTIC_REPOSITORY='{repositories / name}'; " for name in commands}
+        variables = "RESTIC_REPOSITORY='{0}' RESTIC_CACHE_DIR='{0} cache'"
+        scripts = {name: f"cd shop; export {variables.format(repositories / name)}; " for name in commands}
+        # With the same parameters, both repositories cut the large file into the same chunks.
+        server.run(f"{scripts['restic']}restic init; cp -r $RESTIC_REPOSITORY '{repositories}/docker backup'")
         for name, command in commands.items():
-            server.run(f"{scripts[name]}restic init; {command}")
+            server.run(scripts[name] + command)
         for path in dice.sample(small, CHANGED_FILES):
             path.write_bytes(dice.randbytes(SMALL_BYTES))
         with (data / "large").open("r+b") as file:
