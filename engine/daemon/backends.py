@@ -121,7 +121,8 @@ def _volume_operations(store: StateStore, settings: LiveSettings, reactors: Reac
 
 
 def _surveyor(store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors) -> ProjectSurveyor:
-    checks = MountChecks(store, drivers.snapshots, drivers.host_paths, drivers.process_table)
+    container_files = _container_files(store, drivers, reactors)
+    checks = MountChecks(store, drivers.snapshots, drivers.host_paths, drivers.process_table, container_files)
     return ProjectSurveyor(store, settings, reactors.snapshot_operations, drivers.snapshots, drivers.host_paths, checks)
 
 

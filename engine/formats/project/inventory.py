@@ -37,6 +37,7 @@ class Category(enum.Enum):
 
     NO_DATA = "no data"
     EXCLUDED = "excluded"
+    BEHIND_LINK = "behind a link"
     LEFT_OUT = "left out"
     SYSTEM = "system"
     PARTIAL_FILE = "partial file"
@@ -129,7 +130,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, renam
         """Whether a backup lacks it although it may be data, until the user has it copied or excludes it."""
         if self.category is Category.SYSTEM:
             return self.is_writable
-        return self.category is Category.READ_ONLY and self.obstacle is not None
+        return self.category in (Category.READ_ONLY, Category.BEHIND_LINK) and self.obstacle is not None
 
     def is_saved_like(self, other: Entry) -> bool:
         return (self.category, self.method) == (other.category, other.method)

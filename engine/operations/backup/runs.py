@@ -8,7 +8,7 @@ base of the next, which then copies only the files that have changed.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated
 
@@ -78,6 +78,8 @@ class BackupPlan(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         containers: The ids of the project's containers.
         held_images: The ids of the images in the versions that `docker upgrade` has rolled back.
         writable_folders: The real paths that containers of any project can write, and in which they can swap links.
+        other_projects: The folders and the writable sources of other projects that overlap this one's, each with the
+            name of its project.
         sizes: The size in bytes of each tree that is saved. Only a dry run measures them.
     """
 
@@ -86,6 +88,7 @@ class BackupPlan(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     containers: list[str]
     held_images: list[str]
     writable_folders: list[str]
+    other_projects: Mapping[str, str]
     sizes: dict[str, int] = {}
 
 
@@ -287,6 +290,7 @@ class BackupRuns:
             containers=[state.container_id for state in survey.containers],
             held_images=sorted({image_id for version in held for image_id in version.images.values()}),
             writable_folders=sorted({folder for writer in writers_of_host(views) for folder in writer.folders}),
+            other_projects={path: name for path, name in survey.facts.foreign.items() if path.startswith("/")},
         )
 
     def _last_mount_points(self, project: str) -> MountPoints:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from datetime import datetime
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.upgrade import Omission
@@ -11,6 +12,8 @@ from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
 from engine.eventlog.store import StateStore
 from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method, Mount, Purpose
+from engine.lib.clock import SECOND_NS
+from engine.operations.container.files import ContainerFiles
 from engine.planning.project.inventory import data_of
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.project.refusals import refusal
@@ -22,12 +25,18 @@ class MountChecks:
     """Compares the mounts of containers with the host. Methods raise DriverError."""
 
     def __init__(
-        self, store: StateStore, files: SnapshotReader, paths: HostPathReader, processes: ProcessTable
+        self,
+        store: StateStore,
+        files: SnapshotReader,
+        paths: HostPathReader,
+        processes: ProcessTable,
+        container_files: ContainerFiles,
     ) -> None:
         self._store = store
         self._files = files
         self._paths = paths
         self._processes = processes
+        self._container_files = container_files
 
     async def refusals(self, inventory: Inventory) -> list[Omission]:
         """Return a refusal for each source that is gone, was replaced, or was redirected by a container."""
@@ -72,6 +81,9 @@ class MountChecks:
         others = [other.destination for other in state.mounts]
         path = posixpath.join(entry.source, point.subpath).rstrip("/") or "/"
         change = await self._processes.mount_change(state.pid, mount.path, path, others)
+        if entry.kind is Kind.FILE and await self._writes_former_file(change, mount, state):
+            remedy = f"Get what it has written with `docker cp {state.name}:{mount.path} FILE`, and then {restart}."
+            return f"{subject} was replaced, as editors do, and the container has written to the former one", remedy
         if await self._matters(change, entry, mount):
             remedy = f"Mount its disk or move it back. If the change was meant, {restart}."
             return f"{subject} is not the one on which it has started", remedy
@@ -82,6 +94,16 @@ class MountChecks:
                 f"Once, {restart}.",
             )
         return None
+
+    async def _writes_former_file(self, change: MountChange, mount: Mount, state: ContainerState) -> bool:
+        """Return whether a container has a single file that is no longer on the host, and has changed it in this run.
+
+        Most files that are bound writable are settings, which their containers never write.
+        """
+        if change not in (MountChange.DELETED, MountChange.MOVED) or not mount.is_writable:
+            return False
+        modified = datetime.fromisoformat((await self._container_files.stat(state.container_id, mount.path)).mtime)
+        return modified.timestamp() * SECOND_NS > state.started_at
 
     async def _matters(self, change: MountChange, entry: Entry, mount: Mount) -> bool:
         """Return whether a change means that the path lacks the files of the container.

@@ -15,7 +15,7 @@ from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJE
 from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.path_info import Zone
-from engine.aggregates.values.volume.resolved_path import ResolvedPath
+from engine.aggregates.values.volume.resolved_path import ResolvedPath, Symlink
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import CopySize, SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
@@ -23,14 +23,17 @@ from engine.eventlog.store import StateStore
 from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Label, Method, Mount, Obstacle, Purpose
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat.units import human_size
+from engine.lib.printable import printable
 from engine.operations.project.mount_checks import MountChecks
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
 from engine.planning.project.mounts import mounts_of, places_of_other_projects, volume_named
+from engine.planning.project.redirects import escaping_link, writers_of_host
 from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
 from engine.planning.snapshot import has_own_files, no_snapshots_of, normalized
+from engine.projections.views import Views
 from engine.reactors.settings import LiveSettings
 from engine.reactors.volume.freezing import users_of
 
@@ -123,8 +126,9 @@ class ProjectSurveyor:
                 )
         facts = ProjectFacts(request.project, request.purpose, tuple(request.services), finder.sources)
         if request.purpose is not Purpose.UPGRADE:
+            mounted = {point.name for state in containers for point in state.mounts}  # Some stand for folders.
             for volume in views.volumes:
-                if volume.labels.get(PROJECT_LABEL) == request.project:
+                if volume.labels.get(PROJECT_LABEL) == request.project and volume.name not in mounted:
                     finder.sources.setdefault(volume.name, SourceFacts(Kind.VOLUME))
         if request.purpose is Purpose.BACKUP:
             facts = facts._replace(
@@ -134,6 +138,7 @@ class ProjectSurveyor:
                 paths_without_data=await self._files.paths_without_data(),
                 foreign=await finder.ordinary(places_of_other_projects(request.project, views)),
             )
+            finder.doubt_links(views)
         facts = facts._replace(obstacles=finder.errors)
         inventory = classify(facts)
         _check_exclusions(inventory)
@@ -320,6 +325,18 @@ class _SourceFinder:
         zone = info.zone if earlier.zone is Zone.ORDINARY else earlier.zone
         self.sources[resolved.real_path] = earlier._replace(links=links, zone=zone)
         return resolved.real_path
+
+    def doubt_links(self, views: Views) -> None:
+        """Mark the sources that no container has, and to which a container may have made a link.
+
+        The start of a container records where its binds lead. Nothing does that for an env file, for example.
+        """
+        for source, found in self.sources.items():
+            links = [Symlink(*link) for link in found.links.items()]
+            has_container = any(mount.container_id for mount in found.mounts)
+            if not has_container and (escape := escaping_link(links, writers_of_host(views))):
+                problem = f"container {escape[1]} could have made the link {escape[0].path} that leads there"
+                self.sources[source] = found._replace(doubtful_link=printable(problem))
 
     async def add_excluded(self, value: str) -> list[str]:
         """Return the sources that a value of `--exclude` names, and add it if it is none of them."""

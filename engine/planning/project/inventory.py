@@ -36,6 +36,7 @@ class SourceFacts(NamedTuple):
     Attributes:
         links: The target of each symbolic link on the way of the mounts, by the link's path.
         companion: Why a single file alone is not its container's data, or "".
+        doubtful_link: Why a container may have chosen this source, by a link on the way to it; or "".
     """
 
     kind: Kind
@@ -44,6 +45,7 @@ class SourceFacts(NamedTuple):
     mounts: tuple[Mount, ...] = ()
     links: Mapping[str, str] = {}
     companion: str = ""
+    doubtful_link: str = ""
 
 
 class ProjectFacts(NamedTuple):
@@ -99,6 +101,8 @@ def _entry(source: str, parent: Entry | None, facts: ProjectFacts) -> Entry:
     obstacle = facts.obstacles.get(source)
     if found.companion and category in (Category.PARTIAL_FILE, Category.LEFT_OUT):
         obstacle = Obstacle(found.companion)
+    elif category is Category.BEHIND_LINK:
+        obstacle = Obstacle(found.doubtful_link)
     method = Method.NONE
     if obstacle is None and category is Category.WRITABLE:
         method = Method.SNAPSHOT
@@ -128,6 +132,8 @@ def _category(source: str, parent: Entry | None, facts: ProjectFacts) -> Categor
         return Category.NO_DATA
     if source in facts.excluded:
         return Category.PROJECT_FOLDER if is_project_folder else Category.EXCLUDED
+    if found.doubtful_link and (parent is None or parent.method is Method.NONE):
+        return Category.BEHIND_LINK
     if found.kind is Kind.VOLUME and not found.mounts:
         return Category.UNUSED
     if found.kind is Kind.VOLUME and facts.purpose is Purpose.EXPORT:

@@ -7,7 +7,7 @@ and the next one is compared with that.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.catalog import CONTAINER
@@ -64,11 +64,18 @@ def find_redirect(
     """
     if earlier is None or now.real_path == earlier.real_path:
         return None
-    new_links = [link for link in now.links if link not in earlier.links]
+    found = escaping_link([link for link in now.links if link not in earlier.links], writers)
+    return Redirect(source, earlier.real_path, *found) if found else None
+
+
+def escaping_link(links: Sequence[Symlink], writers: Iterable[Writer]) -> tuple[Symlink, str] | None:
+    """Return a link that lies where a container can write and leads to where it cannot, with that container's name."""
+    if not links:
+        return None
     for writer in writers:
-        for link in new_links:
+        for link in links:
             if writer.can_write(link.path) and not writer.can_write(link.target):
-                return Redirect(source, earlier.real_path, link, writer.name)
+                return link, writer.name
     return None
 
 

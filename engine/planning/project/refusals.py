@@ -51,7 +51,9 @@ def undecided(inventory: Inventory) -> Iterator[str]:
     for entry in (entry for entry in inventory if entry.is_undecided):
         choices = [f"use `--exclude {entry.source}` to keep it out"]
         mount = inventory.mount_to_label(entry)
-        if mount is not None and _can_be_copied(entry):
+        if entry.category is Category.BEHIND_LINK:
+            choices.insert(0, "remove that link, or name the real path in the Compose file if you have made the link")
+        elif mount is not None and _can_be_copied(entry):
             label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
             choices.insert(0, f"give {mount.service} the label `{label}` to have it copied")
         yield f"{with_reason(entry)}: {', or '.join(choices)}"

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.backup.server import PASSWORD, RESTORE, Server, running_server, service, start_command
+from tests.support.engine import COMMAND_S
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 READ = "docker exec shop-app-1 cat /data/rows"
@@ -88,3 +91,38 @@ def test_a_backup_of_an_earlier_version_and_an_old_restic_are_refused(server: Se
     restic.write_text("#!/bin/sh\necho restic 0.14.0 compiled with go1.19\n")
     restic.chmod(0o755)
     assert "restic 0.14.0 is too old" in server.run(RESTORE, 1)
+
+
+@pytest.mark.parametrize("mount", ["../pool:/pool:ro", "../pool:/pool"])
+def test_a_folder_is_restored_around_the_data_of_another_project(server: Server, mount: str) -> None:
+    server.run("mkdir -p pool/music pool/db; echo song > pool/music/song; echo old > pool/db/rows")
+    server.deploy("wiki", {"app": service(volumes=["../pool/db:/db"])})
+    server.deploy(
+        "shop", {"app": service(volumes=[mount], labels={"ishmael.snapshot": "-/pool"} if "ro" not in mount else {})}
+    )
+    server.run("cd shop; docker backup; docker compose down; cd ..; rm -r shop pool/music; echo new > pool/db/rows")
+    server.run(RESTORE)
+    assert server.run("cat pool/music/song pool/db/rows").split() == ["song", "new"]
+
+
+def test_a_repeated_restore_does_not_overwrite_what_another_container_uses_by_now(server: Server) -> None:
+    server.deploy("shop", {"app": service(volumes=["../data:/data"])})
+    server.run("echo old > data/rows; cd shop; docker backup; docker compose down; cd ..; rm -r shop data")
+    gate = server.slow_down("--sparse")
+    restore = server.start(f"exec {RESTORE}")
+    server.engine.wait_for(gate.read_text, COMMAND_S)
+    os.killpg(restore.pid, signal.SIGKILL)
+    server.finish(restore, -signal.SIGKILL)
+    gate.unlink()
+    server.run("docker run -v $PWD/data:/data busybox sh -c 'echo new > /data/rows'")
+    assert "data is not empty" in server.run(RESTORE, 1) and server.run("cat data/rows") == "new\n"
+
+
+def test_a_repository_in_the_folder_of_the_project_does_not_prevent_its_restore(server: Server, tmp_path: Path) -> None:
+    server.environment["RESTIC_REPOSITORY"] = str(tmp_path / "shop/backups")
+    server.run("restic init; mkdir shop/conf; echo row > shop/conf/rows; echo A=1 > env; ln -s ../env shop/.env")
+    server.deploy("shop", {"app": service(volumes=["./conf:/data:ro"])})
+    server.run("cd shop; docker backup; docker compose down; rm -r conf compose.yaml .env")
+    assert "no longer leads to" in server.run(f"{RESTORE} --to deeper/shop", 1)
+    server.run(start_command(server.run(RESTORE)))
+    assert server.run(READ) == "row\n"

@@ -123,6 +123,23 @@ def test_a_read_only_folder_and_a_file_that_git_has_replaced_are_no_refusal(serv
     assert read(server, "/conf/file", "/settings") == ["new", "new"]
 
 
+def test_a_replaced_file_to_which_the_container_has_written_is_refused(server: Server) -> None:
+    server.run("restic init; mkdir shop; echo first > shop/rows")
+    server.deploy("shop", {"app": app("./rows:/rows")})
+    server.run("sed -i s/first/edited/ shop/rows; docker exec shop-app-1 sh -c 'seq 300 >> /rows'")
+    copy, restart = re.findall("`(.*?)`", server.run("cd shop; docker backup", 1))
+    server.run(f"cd shop; {copy.replace('FILE', 'rows')}; {restart}; docker backup")
+    assert len(read(server, "/rows")) == 301
+
+
+def test_an_env_file_that_a_container_has_turned_into_a_link_is_not_followed(server: Server, tmp_path: Path) -> None:
+    server.run("restic init; mkdir -p shop/data private; echo KEY=1 | tee private/key shop/data/app.env")
+    server.deploy("shop", {"app": app("./data:/data", env_file="data/app.env")})
+    server.run(f"docker exec shop-app-1 ln -sf {tmp_path}/private/key /data/app.env")
+    assert "container shop-app-1 could have made the link" in server.run("cd shop; docker backup")
+    assert "private" not in server.run("restic ls latest | grep ^/") and "private/key" in server.conditions()["shop"]
+
+
 def test_another_home_does_not_give_a_service_an_empty_folder(server: Server, tmp_path: Path) -> None:
     server.run("mkdir -p anna/photos root; echo photo > anna/photos/photo")
     server.environment["HOME"] = str(tmp_path / "anna")

@@ -43,7 +43,7 @@ def layout_of(choices: Choices) -> Layout:
 
 
 def plan_of(found: Mapping[str, Found], choices: Choices) -> RestorePlan:
-    return plan_restore(layout_of(choices).places, choices, dict.fromkeys(SOURCES, Found.FREE) | dict(found))
+    return plan_restore(layout_of(choices), choices, dict.fromkeys(SOURCES, Found.FREE) | dict(found))
 
 
 @pytest.mark.parametrize(

@@ -32,21 +32,24 @@ class Mismatch(NamedTuple):
     restored: str
     given: str
 
-    def describe(self, home: str) -> str:
-        """Return the sentences for the user, with the likely cause. `home` is the value of HOME."""
+    def describe(self, home: str, *, has_moved: bool) -> str:
+        """Return the sentences for the user, with the likely cause.
+
+        `home` is the value of HOME, and `has_moved` says that the project is in another folder than before.
+        """
         problem = (
             f"{self.service} would get {self.given or 'nothing'} at {self.path}, but its data is in {self.restored}"
         )
-        return f"{problem}. {self._cause(home.rstrip('/'))}"
+        return f"{problem}. {self._cause(home.rstrip('/'), has_moved)}"
 
-    def _cause(self, home: str) -> str:
+    def _cause(self, home: str, has_moved: bool) -> str:
         rest = self.given.removeprefix(home)
         if home and is_within(self.given, home) and rest and self.restored.endswith(rest):
             return (
                 f"The Compose file probably uses `~`: start the project with `HOME={self.restored.removesuffix(rest)}`."
             )
-        if self.restored != self.saved:
-            return "It is in another place than before: name that in the Compose file."
+        if has_moved or self.restored != self.saved:
+            return "A folder is in another place than before: name the data's place in the Compose file."
         if not self.given:
             return "A Compose file is probably missing, or was edited after the project was started."
         return (

@@ -93,6 +93,8 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         volumes: The volumes with saved files, by their names.
         digests: The SHA-256 of each Compose file and env file, by its real path.
         parents: The owner and the mode of each folder above a saved path or a link.
+        shared: The paths inside saved folders that belong to other projects, each with the name of that project.
+        repository_paths: The real paths of a local repository and of restic's cache, which are never saved.
         networks: The body of the request that creates each external network.
         external_volumes: The body of the request for each external volume without saved files.
         fixed_subnets: The external networks that cannot be given another subnet.
@@ -106,6 +108,8 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[str, SavedVolume] = {}
     digests: dict[str, str] = {}
     parents: dict[str, Owner] = {}
+    shared: dict[str, str] = {}
+    repository_paths: list[str] = []
     images: list[Image] = []
     containers: list[Container] = []
     networks: dict[str, dict[str, Any]] = {}

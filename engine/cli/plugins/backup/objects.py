@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -202,6 +203,13 @@ def _empty_image(client: Client) -> str:
     if "error" in last:
         raise CommandError(f"An empty image cannot be imported: {last['error']}")
     return str(last["status"])
+
+
+def written_by_others(client: Client, project: str) -> list[str]:
+    """Return the real paths of the binds and volumes that containers outside a project can write."""
+    rows = client.json("GET", "/containers/json", {"all": True})
+    mounts = (mount for row in rows if row["Labels"].get(f"{COMPOSE}project") != project for mount in row["Mounts"])
+    return [os.path.realpath(mount["Source"]) for mount in mounts if mount.get("RW") and mount.get("Source")]
 
 
 def services_with_placeholders(client: Client, project: str) -> set[str]:

@@ -30,15 +30,21 @@ def identity_of(path: str) -> str:
     return f"{os.statvfs(path).f_fsid}:{os.lstat(path).st_ino}" if is_directory(path) or is_file(path) else ""
 
 
-def has_no_files(folder: str, others: Collection[str]) -> bool:
-    """Return whether a folder has no files except at the paths `others`.
+def is_free(path: str, others: Collection[str]) -> bool:
+    """Return whether a path has nothing, an empty file, or a folder with no files except at the paths `others`.
 
     Empty directories do not count, because a new disk has `lost+found`, and may be mounted inside the folder.
     """
+    if is_file(path):
+        return not os.stat(path).st_size
+    return not has_entry(path) or _has_no_files(path, others)
+
+
+def _has_no_files(folder: str, others: Collection[str]) -> bool:
+    if is_link(folder) or not is_directory(folder):
+        return False
     paths = (f"{folder}/{name}" for name in names_in(folder))
-    return all(
-        path in others or (not is_link(path) and is_directory(path) and has_no_files(path, others)) for path in paths
-    )
+    return all(path in others or _has_no_files(path, others) for path in paths)
 
 
 def create_empty(path: str, parents: Mapping[str, Owner], *, is_file: bool) -> None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from engine.cli.plugins.backup.index import Deployment, Index, saved_links, saved_trees
 from engine.cli.plugins.backup.paths import innermost, moved
 from engine.cli.plugins.client import CommandError
-from engine.formats.project.inventory import Category, Entry, Kind
+from engine.formats.project.inventory import Category, Entry, Kind, Method
 
 
 class Choices(NamedTuple):
@@ -41,6 +41,14 @@ class Place(NamedTuple):
     destination: str
 
 
+class SharedPath(NamedTuple):
+    """A path inside a place that belongs to another project. If it has files, they are that project's, and stay."""
+
+    saved_path: str
+    destination: str
+    project: str
+
+
 class Found(enum.Enum):
     """What a host has at the destination of a place.
 
@@ -59,12 +67,16 @@ class Layout(NamedTuple):
     """Where the parts of a backup belong on this host, whatever it has there.
 
     Attributes:
+        shared: The paths inside the places that belong to other projects.
+        unsaved: The real paths inside the places that the backup does not have, and that a restore never touches.
         links: The target of each symbolic link that leads to a place, by the link's path.
         deployment: How to call Compose here; None if the backup has no Compose files.
         key: Stands for the backup and these destinations, so that the engine can tell a repeated restore.
     """
 
     places: Sequence[Place]
+    shared: Sequence[SharedPath]
+    unsaved: Sequence[str]
     links: Mapping[str, str]
     deployment: Deployment | None
     key: str
@@ -75,11 +87,13 @@ class RestorePlan(NamedTuple):
 
     Attributes:
         kept: The places that stay as they are, each with the reason.
+        passed_over: The paths of other projects that stay as they are.
         refusals: Why the restore must not begin, each with its remedy.
     """
 
     restored: Sequence[Place]
     kept: Sequence[tuple[Place, str]]
+    passed_over: Sequence[SharedPath]
     refusals: Sequence[str]
 
 
@@ -121,13 +135,21 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     )
     described = [backup_id, [place.destination for place in places], sorted(choices.folders.items())]
     key = hashlib.sha256(json.dumps(described).encode()).hexdigest()
-    return Layout(places, {path: target for path, target in links.items() if path != target}, deployment, key)
+    holes = (entry.source for entry in index.inventory if entry.method is Method.NONE and entry.kind is not Kind.VOLUME)
+    return Layout(
+        places=places,
+        shared=[SharedPath(path, real_path(relocated(path)), project) for path, project in index.shared.items()],
+        unsaved=[real_path(relocated(path)) for path in (*holes, *index.repository_paths)],
+        links={path: target for path, target in links.items() if path != target},
+        deployment=deployment,
+        key=key,
+    )
 
 
-def plan_restore(places: Sequence[Place], choices: Choices, found: Mapping[str, Found]) -> RestorePlan:
+def plan_restore(layout: Layout, choices: Choices, found: Mapping[str, Found]) -> RestorePlan:
     """Decide about each place, so that nothing is overwritten. `found` is what each destination has."""
     restored, kept, refusals = [], [], []
-    for place in places:
+    for place in layout.places:
         entry = place.entry
         present = found[place.destination]
         is_only_read = entry.category in (Category.READ_ONLY, Category.LEFT_OUT) and not entry.is_writable
@@ -141,7 +163,8 @@ def plan_restore(places: Sequence[Place], choices: Choices, found: Mapping[str, 
             kept.append((place, "it has files, and the project only reads it"))
         else:
             refusals.append(_refusal(place))
-    return RestorePlan(restored, kept, refusals)
+    passed_over = [shared for shared in layout.shared if found[shared.destination] is Found.OCCUPIED]
+    return RestorePlan(restored, kept, passed_over, refusals)
 
 
 def describe_plan(plan: RestorePlan) -> Iterator[str]:
@@ -151,6 +174,8 @@ def describe_plan(plan: RestorePlan) -> Iterator[str]:
         yield f"{place.entry.kind.value} {place.entry.source}{where}"
     for place, reason in plan.kept:
         yield f"{place.entry.kind.value} {place.destination}: kept as it is ({reason})"
+    for shared in plan.passed_over:
+        yield f"{shared.destination}: kept as it is (it has files, and belongs to the project {shared.project})"
 
 
 def _refusal(place: Place) -> str:

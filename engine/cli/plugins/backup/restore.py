@@ -11,7 +11,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import dataclass
 from functools import partial
@@ -28,7 +28,7 @@ from engine.cli.plugins.backup.save import digest_of
 from engine.cli.plugins.client import Client, CommandError, ForbiddenError
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
-from engine.formats.project.inventory import Kind
+from engine.formats.project.inventory import Category, Kind
 from engine.lib.files import has_entry, is_directory, is_file
 
 INDEX_BYTES_MAX = 64 << 20
@@ -112,15 +112,23 @@ class Restore:
         paths = [place.destination for place in layout.places if place.entry.kind is not Kind.VOLUME]
         unfinished = self._client.post_json(f"/backups/{self._project}/check", {"Paths": paths})
         claimed = unfinished["Folders"] if unfinished["Key"] == layout.key else None
-        found = {place.destination: self._examine(place, paths, claimed) for place in layout.places}
-        plan = plan_restore(layout.places, self._choices, found)
+        shared = [path.destination for path in layout.shared]
+        others = {*paths, *shared, *layout.unsaved, self._restic.repository, self._restic.cache}
+        found = {path: Found.FREE if places.is_free(path, paths) else Found.OCCUPIED for path in shared}
+        # Another project may have been started on what an earlier attempt has taken.
+        in_use = objects.written_by_others(self._client, self._project) if claimed else []
+        for path in (path for path in in_use if found.get(path) is not Found.OCCUPIED):
+            if claimed and (taken := innermost(path, {*claimed, *others})) in claimed:
+                del claimed[taken]
+        found |= {place.destination: self._examine(place, others, claimed) for place in layout.places}
+        plan = plan_restore(layout, self._choices, found)
         refusals = list(self._about_image_names())
         if claimed is None and containers_with(self._client, f"{COMPOSE}project={self._project}"):
             down = f"docker compose -p {self._project} down"
             refusals.insert(0, f"The project {self._project} exists. Remove it first, with `{down}`.")
         return plan._replace(refusals=[*refusals, *plan.refusals])
 
-    def _examine(self, place: Place, others: Sequence[str], claimed: Mapping[str, str] | None) -> Found:
+    def _examine(self, place: Place, others: Collection[str], claimed: Mapping[str, str] | None) -> Found:
         """`claimed` has the identities of what an earlier attempt has taken; None if there was none."""
         path = place.destination
         if place.entry.kind is Kind.VOLUME:
@@ -131,12 +139,10 @@ class Restore:
             path = os.path.realpath(volume["Mountpoint"])
         if claimed is not None and claimed.get(path) == places.identity_of(path):
             return Found.TAKEN
-        if place.entry.kind is Kind.FILE:
-            if is_file(path) and self._index.digests.get(place.entry.source, "-") == digest_of(path):
-                return Found.EQUAL
-            is_free = not has_entry(path) or (is_file(path) and not os.stat(path).st_size)
-        else:
-            is_free = not has_entry(path) or (is_directory(path) and places.has_no_files(path, others))
+        if (digest := self._index.digests.get(place.entry.source)) and is_file(path) and digest == digest_of(path):
+            return Found.EQUAL
+        is_of_kind = not has_entry(path) or is_file(path) == (place.entry.kind is Kind.FILE)
+        is_free = is_of_kind and places.is_free(path, others)
         if is_free and place.entry.kind is Kind.VOLUME and claimed is None:
             return Found.EMPTY
         return Found.FREE if is_free else Found.OCCUPIED
@@ -187,6 +193,7 @@ class Restore:
         self._claim(list(destinations.values()))
         own_files = (f"{self._backup.folder}/{name}" for name in (INDEX_NAME, IMAGES_NAME))
         skipped = {*own_files, *(place.saved_path for place, _ in plan.kept)}
+        skipped.update(shared.saved_path for shared in plan.passed_over)
         places.write(self._restic, self._backup.stored.snapshot_id, destinations, skipped, self._scratch_folder)
         for path, target in sorted(self._layout.links.items()):
             places.create_link(path, target, index.parents)
@@ -286,11 +293,21 @@ class Restore:
                 if needs_name := model["name"] != self._project:
                     model = compose_of(self._client, self._project, deployment).model()
             found = mismatches(self._index.inventory, plan.restored, model, self._resolve)
-            problems = [mismatch.describe(os.environ.get("HOME", "")) for mismatch in found]
+            has_moved = bool(self._choices.to)
+            problems = [mismatch.describe(os.environ.get("HOME", ""), has_moved=has_moved) for mismatch in found]
+            problems += self._broken_links()
         except (CommandError, OSError) as error:
             problems = [f"The mounts could not be compared with the restored data. {error} A variable may be missing."]
         words = ["docker", "compose", *deployment.options(self._project if needs_name else "")]
         return f"cd {shlex.quote(deployment.folder)} && {shlex.join(words)} up -d --pull never --no-build", problems
+
+    def _broken_links(self) -> Iterator[str]:
+        """Yield a sentence for each link that no longer leads to its Compose file or env file, as after `--to`."""
+        files = (place for place in self._layout.places if place.entry.category is Category.PROJECT_FILE)
+        destinations = {place.destination for place in files}
+        for path, target in self._layout.links.items():
+            if os.path.realpath(target) in destinations and os.path.realpath(path) != os.path.realpath(target):
+                yield f"The link {path} no longer leads to {target}, which Compose needs: change the link."
 
     def _resolve(self, source: str) -> str:
         if not source.startswith("/"):

@@ -22,7 +22,7 @@ from engine.cli.plugins.backup.restic import Restic, Saved
 from engine.cli.plugins.backup.view import mount_layers, plan_view
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.output import print_table, print_warnings, say
-from engine.formats.project.inventory import Category, Inventory, Kind, folders_above
+from engine.formats.project.inventory import Category, Inventory, Kind, Method, folders_above
 from engine.formats.project.listing import describe, with_reason
 from engine.lib.gocompat.units import human_size
 
@@ -105,9 +105,8 @@ class Backup:
             whole_images = [image.image_id for image in index.images if not image.digest]
             own_files = own_files if whole_images else own_files[:1]
             os.makedirs(self._restic.cache, 0o700, exist_ok=True)
-            private = list(filter(None, (self._restic.repository, self._restic.cache)))
             locations = {source: os.path.realpath(snapshot["Path"]) for source, snapshot in snapshots.items()}
-            view = plan_view(index, locations, plan["WritableFolders"], private, own_files)
+            view = plan_view(index, locations, plan["WritableFolders"], own_files)
             with tempfile.NamedTemporaryFile(dir=self._scratch_folder, delete=False) as archive:
                 try:
                     archive_tree = namespace.clone(archive.name, READ_ONLY)
@@ -168,6 +167,8 @@ class Backup:
             parents={
                 folder: _owner_of(folder) for folder in {folder for path in paths for folder in folders_above(path)}
             },
+            shared={path: name for path, name in plan["OtherProjects"].items() if _is_inside_saved(inventory, path)},
+            repository_paths=list(filter(None, (self._restic.repository, self._restic.cache))),
             images=objects.describe_images(client, containers, services, plan["HeldImages"]),
             containers=containers,
             networks=networks,
@@ -230,6 +231,11 @@ def digest_of(path: str) -> str:
     """Return the SHA-256 of a regular file. Raises OSError."""
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _is_inside_saved(inventory: Inventory, path: str) -> bool:
+    entry = inventory.entry_at(path)
+    return entry is not None and entry.method is not Method.NONE and inventory.tree_of(entry).source != path
 
 
 def _owner_of(folder: str) -> Owner:

@@ -46,7 +46,6 @@ def plan_view(
     index: Index,
     snapshots: Mapping[str, str],
     writable_folders: Collection[str],
-    private: Collection[str],
     own_files: Collection[str],
 ) -> View:
     """Return the view of one backup. Pure.
@@ -55,10 +54,10 @@ def plan_view(
         index: The backup's index.
         snapshots: The directory with the files of the engine's snapshot, by the source of each tree that has one.
         writable_folders: The folders in which a container can swap a link.
-        private: The folders to which restic writes. They are not saved.
         own_files: The index and the images, which the caller puts into the view.
     """
     inventory = index.inventory
+    private = index.repository_paths
     trees = {index.path_of(tree): tree for tree in saved_trees(inventory)}
     holes = {hole.source: hole for tree in trees.values() for hole in inventory.holes(tree)}
     guards = (folder for folder in writable_folders if any(is_within(path, folder) for path in trees))

@@ -42,7 +42,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def inventory_of(request: SurveyRequest) -> Inventory:
     """Survey real folders for a project that has a Compose file and no containers, and decode it as a client does."""
-    views = Mock(containers=MagicMock(**{"of_scope.return_value": []}), volumes=MagicMock())
+    views = Mock(containers=MagicMock(**{"of_scope.return_value": []}), volumes=MagicMock(), kept=MagicMock())
     files = AsyncMock()
     files.examine.side_effect = lambda path, real_path: examine(path, real_path, ["/engine"], "/engine/volumes")
     files.paths_without_data.return_value = ()
