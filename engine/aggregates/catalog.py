@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import backup, kept, legacy_deployments, plugin, snapshot, upgrade, volume
+from engine.aggregates import backup, kept, legacy_deployments, plugin, snapshot, timer, upgrade, volume
 from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
@@ -65,6 +65,7 @@ REFUSAL = refusal.DECIDER
 SECRET = secret.DECIDER
 SEGMENT = segment.DECIDER
 SNAPSHOT = snapshot.DECIDER
+TIMER = timer.DECIDER
 TRANSFER = transfer.DECIDER
 UPGRADE = upgrade.DECIDER
 VOLUME = volume.DECIDER
@@ -98,6 +99,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     REFUSAL,
     SEGMENT,
     SNAPSHOT,
+    TIMER,
     TRANSFER,
     UPGRADE,
     VOLUME,

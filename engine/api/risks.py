@@ -92,7 +92,7 @@ GROUPS = (
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
     ActionGroup(
         Risk.SECRETS,
-        "snapshot.create snapshot.diff backup.run backup.plan backup.check",
+        "snapshot.create snapshot.diff backup.run backup.plan backup.check project.writable",
         "They read the folders of containers as root.",
     ),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
@@ -101,7 +101,8 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "container.egress image.list network.list snapshot.list backup.list undo.list upgrade.list upgrade.inspect "
+        "container.egress image.list network.list snapshot.list backup.list project.list "
+        "undo.list upgrade.list upgrade.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "upgrade.outcome supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
@@ -117,7 +118,7 @@ GROUPS = (
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
         "exec.kill drift.check upgrade.lock upgrade.heartbeat upgrade.plan upgrade.built "
-        "upgrade.continue upgrade.report backup.report backup.restore backup.finish "
+        "upgrade.continue upgrade.report backup.report backup.restore backup.finish timer.report "
         "supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),

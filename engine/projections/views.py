@@ -17,6 +17,7 @@ from engine.projections.kept import KeptObjects
 from engine.projections.networks import Networks
 from engine.projections.snapshots import Snapshots
 from engine.projections.steps import Steps
+from engine.projections.timers import Timers
 from engine.projections.upgrades import Upgrades
 from engine.projections.volumes import Volumes
 
@@ -34,6 +35,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     kept: KeptObjects = msgspec.field(default_factory=KeptObjects)
     upgrades: Upgrades = msgspec.field(default_factory=Upgrades)
     backups: Backups = msgspec.field(default_factory=Backups)
+    timers: Timers = msgspec.field(default_factory=Timers)
     image_uses: ImageUses = msgspec.field(default_factory=ImageUses)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
@@ -59,6 +61,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.snapshots,
             self.upgrades,
             self.backups,
+            self.timers,
             self.execs,
             self.events,
             self.steps,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import backup, kept, plugin, snapshot, upgrade, volume
+from engine.aggregates import backup, kept, plugin, snapshot, timer, upgrade, volume
 from engine.aggregates.builder.build import BuildEgressCounted
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
@@ -285,6 +285,10 @@ def _own_sentence(event: Event) -> str:
         case snapshot.SnapshotSwapAbandoned():
             return "no longer keeps containers from starting on its volume or folder"
         # Backups
+        case timer.TimerRunReported():
+            return " ".join(event.lines) or f"has {len(event.notices)} notices left"
+        case timer.AllProjectsWatched():
+            return f"is due every {format_duration(event.every_ns)}" if event.every_ns else "is no longer watched"
         case backup.BackupsWatched():
             return f"a backup is due every {format_duration(event.every_ns)}"
         case backup.BackupSucceeded():

@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 EVENTS = {decider.name: decider.events for decider in EVERY_DECIDER}
 LEDGERS = {
     "backup",
+    "timer",
     "build_cache",
     "cluster",
     "content",

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL
+from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL, owning_project
 from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.path_info import Zone
@@ -20,7 +20,18 @@ from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import CopySize, SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Label, Method, Mount, Obstacle, Purpose
+from engine.formats.project.inventory import (
+    Category,
+    Entry,
+    Inventory,
+    Kind,
+    Label,
+    Method,
+    Mount,
+    Obstacle,
+    Purpose,
+    folders_above,
+)
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
@@ -29,7 +40,7 @@ from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
 from engine.planning.project.mounts import mounts_of, places_of_other_projects, volume_named
-from engine.planning.project.redirects import escaping_link, writers_of_host
+from engine.planning.project.redirects import bind_source, escaping_link, writers_of_host
 from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
 from engine.planning.snapshot import has_own_files, no_snapshots_of, normalized
@@ -255,6 +266,28 @@ class ProjectSurveyor:
         text = f"the snapshot and its restore need up to {human_size(needed)}, and {room}"
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [refusal("room", text, advice)]
+
+    async def writers_of(self, project: str, paths: Sequence[str]) -> dict[str, str]:
+        """Return those of the absolute paths that a project's containers can change, each with such a container.
+
+        A container can change what lies in one of its writable mounts, and where a link in such a mount leads.
+        """
+        views = self._store.views
+        writable: dict[str, str] = {}
+        for state in (state for state in views.containers if owning_project(state.config.labels) == project):
+            for point in (point for point in state.mounts if point.rw and point.type in ("bind", "volume")):
+                source = bind_source(point, views) or point.source
+                at_start = state.resolved_binds.get(source)
+                for resolved in filter(None, (at_start, await self._paths.resolve(source) if source else None)):
+                    writable[resolved.real_path] = state.name
+        found = {}
+        for path in paths:
+            resolved = await self._paths.resolve(path)
+            way = (resolved.real_path, *(link.path for link in resolved.links))
+            places = (place for step in way for place in (step, *folders_above(step)))
+            if name := next(filter(None, map(writable.get, places)), ""):
+                found[path] = name
+        return found
 
     async def sizes(self, survey: Survey) -> dict[str, int]:
         """Return the size in bytes of each tree that is saved, by its source. One that cannot be read is omitted."""

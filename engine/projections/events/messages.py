@@ -17,7 +17,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates import plugin, upgrade, volume
+from engine.aggregates import plugin, timer, upgrade, volume
 from engine.aggregates.container import events as container
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.decider import Event, Recorded
@@ -418,6 +418,12 @@ class EventTranslator:
         details["urgent"] = str(report.is_urgent).lower()
         return [("daemon", "update_reported", "", details)] if report.is_news else []
 
+    def _summary(self, key: str, recorded: Recorded) -> list[Draft]:
+        """Like `_report`, for a run that has taken all projects."""
+        assert isinstance(recorded.event, timer.TimerRunReported), "no other event of a timer makes a message"
+        details = {"name": f"{key} --all", "text": "\n".join(recorded.event.lines), "container": "", "urgent": "false"}
+        return [("daemon", "update_reported", "", details)] if recorded.event.lines else []
+
     def _plugin(self, key: str, recorded: Recorded) -> list[Draft]:
         event = recorded.event
         assert isinstance(event, plugin.PluginEvent), "all events of plugins have the name"
@@ -488,6 +494,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     conditions.ConditionRaised: EventTranslator._condition,
     conditions.ConditionCleared: EventTranslator._condition,
     upgrade.OutcomeReported: EventTranslator._report,
+    timer.TimerRunReported: EventTranslator._summary,
     drift.DriftRepaired: EventTranslator._drift,
     drift.DriftLeft: EventTranslator._drift,
     **dict.fromkeys(_PLUGIN_ACTIONS, EventTranslator._plugin),

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 
 from engine.aggregates.container.restart import has_policy
+from engine.aggregates.timer import UPGRADES
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.container.compose import project_of
 from engine.eventlog.store import StateStore
@@ -13,6 +15,7 @@ from engine.lib.gocompat.duration import human_duration
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import failure_of_restore
+from engine.planning.upgrade.messages import listed
 from engine.planning.upgrade.targets import has_containers
 from engine.projections.views import Views
 
@@ -35,6 +38,16 @@ def upgrades(views: Views) -> Iterator[Condition]:
                 cause=state.outcome.warning,
                 remedy=f"{more} The next `docker upgrade` that leaves nothing out ends this warning.",
             )
+    timer = views.timers.get(UPGRADES)
+    if skipped := [notice for notice in timer.notices if notice.is_warning] if timer else []:
+        yield Condition(
+            kind="upgrade",
+            subject="--all",
+            severity=Severity.WARNING,
+            cause=f"`docker upgrade --all` skips {listed(notice.project for notice in skipped)}",
+            remedy=" ".join(notice.text for notice in skipped),
+            revision=zlib.crc32(" ".join(notice.key for notice in skipped).encode()),
+        )
 
 
 def backups(store: StateStore) -> Iterator[Condition]:

@@ -1,0 +1,124 @@
+"""The runs of `docker upgrade --all` and `docker backup --all`, which a timer starts. A stream's key is the command.
+
+A run ends with one summary for all projects. What stays true from night to night, such as a skipped project, is a
+*notice*. It is in a summary only when it first appears, so a night without news records and sends nothing.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+
+UPGRADES, BACKUPS = "upgrade", "backup"
+"""The keys of the two streams."""
+
+
+class Notice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Something that a run for all projects has found, and that may last.
+
+    Attributes:
+        key: Identifies the notice across runs, such as `skipped wiki`.
+        text: What was found and what to do, as full sentences.
+        project: The project that it is about, or "".
+        is_warning: It is a part of the command's warning as long as it lasts.
+    """
+
+    key: str
+    text: str
+    project: str = ""
+    is_warning: bool = False
+
+
+class TimerCommand(Command, frozen=True, kw_only=True):
+    timer: str
+
+    @property
+    def key(self) -> str:
+        return self.timer
+
+
+class ReportTimerRun(TimerCommand, frozen=True, kw_only=True):
+    """Report the end of a run. `results` are sentences about what it has done. `notices` replace the earlier ones."""
+
+    results: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
+
+
+class WatchAllProjects(TimerCommand, frozen=True, kw_only=True):
+    """Expect a run every `every_ns` nanoseconds, or none if that is 0."""
+
+    at: int
+    every_ns: int
+
+
+class TimerRunReported(Event, frozen=True, kw_only=True):
+    """A run for all projects has had news, or one of its notices has changed or ended.
+
+    Attributes:
+        lines: The summary that webhooks send; empty if there is nothing new to tell.
+    """
+
+    NAME: ClassVar[str] = "timer.run_reported"
+    lines: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
+
+
+class AllProjectsWatched(Event, frozen=True, kw_only=True):
+    """The engine now expects every project, also a new one, to get a run every `every_ns` nanoseconds; 0 ends that."""
+
+    NAME: ClassVar[str] = "timer.watched"
+    at: int
+    every_ns: int
+
+
+TimerEvent = TimerRunReported | AllProjectsWatched
+TimerCommands = ReportTimerRun | WatchAllProjects
+
+
+class TimerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the last run of one command for all projects has left. Times are in ns."""
+
+    timer: str
+    notices: tuple[Notice, ...] = ()
+    every_ns: int = 0
+    watched_since: int = 0
+
+
+def evolve(state: TimerState, event: TimerEvent) -> TimerState:
+    match event:
+        case TimerRunReported():
+            return replace(state, notices=event.notices)
+        case AllProjectsWatched():
+            return replace(state, every_ns=event.every_ns, watched_since=event.at)
+        case _:
+            assert_never(event)
+
+
+def decide(state: TimerState, command: TimerCommands) -> tuple[Event, ...]:
+    match command:
+        case ReportTimerRun():
+            known = {notice.key for notice in state.notices}
+            news = (*command.results, *(notice.text for notice in command.notices if notice.key not in known))
+            lines = (f"`docker {state.timer} --all` has news.", *news) if news else ()
+            has_changed = lines or command.notices != state.notices
+            return (TimerRunReported(lines=lines, notices=command.notices),) if has_changed else ()
+        case WatchAllProjects():
+            is_new = command.every_ns != state.every_ns
+            return (AllProjectsWatched(at=command.at, every_ns=command.every_ns),) if is_new else ()
+        case _:
+            assert_never(command)
+
+
+DECIDER: Decider[TimerState] = Decider(
+    name="timer",
+    initial=lambda key: TimerState(timer=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda _state: False,
+    commands=TimerCommands.__args__,
+    events=TimerEvent.__args__,
+)
