@@ -39,6 +39,7 @@ MESSAGE_KINDS = frozenset(
         "conditions",
         "container",
         "daemon",
+        "timer",
         "upgrade",
         "drift",
         "exec",
