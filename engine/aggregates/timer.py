@@ -2,19 +2,26 @@
 
 A run ends with one summary for all projects. What stays true from night to night, such as a skipped project, is a
 *notice*. It is in a summary only when it first appears, so a night without news records and sends nothing.
+
+The stream of upgrades also has the *record* of each project: how a person last ran `docker upgrade` for it. It is here
+because it must outlive the project's containers and its history of upgrades, as after `compose down`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, assert_never
 
 import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.upgrade import Invocation
 
 UPGRADES, BACKUPS = "upgrade", "backup"
 """The keys of the two streams."""
+DIGEST_KEY_OWNER = f"timer:{UPGRADES}"
+"""The owner of the key of each `UpgradeRecord.model_digest`."""
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -31,6 +38,23 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     text: str
     project: str = ""
     is_warning: bool = False
+
+
+class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a person has run `docker upgrade` for a project, which `docker upgrade --all` repeats.
+
+    Attributes:
+        uid: The user of the engine's host who ran it; None for a client in a container or on the network.
+        timeout_ns: `--timeout`, or 0.
+        model_digest: A keyed digest of the project as Compose has printed it.
+    """
+
+    uid: int | None
+    invocation: Invocation
+    no_rollback: bool = False
+    is_online: bool = False
+    timeout_ns: int = 0
+    model_digest: str
 
 
 class TimerCommand(Command, frozen=True, kw_only=True):
@@ -55,6 +79,19 @@ class WatchAllProjects(TimerCommand, frozen=True, kw_only=True):
     every_ns: int
 
 
+class RecordUpgrade(TimerCommand, frozen=True, kw_only=True):
+    project: str
+    record: UpgradeRecord
+
+
+class UpgradeRecorded(Event, frozen=True, kw_only=True):
+    """A person has run `docker upgrade` for a project. That ends the project's part of the timer's warning."""
+
+    NAME: ClassVar[str] = "timer.upgrade_recorded"
+    project: str
+    record: UpgradeRecord
+
+
 class TimerRunReported(Event, frozen=True, kw_only=True):
     """A run for all projects has had news, or one of its notices has changed or ended.
 
@@ -75,8 +112,8 @@ class AllProjectsWatched(Event, frozen=True, kw_only=True):
     every_ns: int
 
 
-TimerEvent = TimerRunReported | AllProjectsWatched
-TimerCommands = ReportTimerRun | WatchAllProjects
+TimerEvent = TimerRunReported | AllProjectsWatched | UpgradeRecorded
+TimerCommands = ReportTimerRun | WatchAllProjects | RecordUpgrade
 
 
 class TimerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -86,6 +123,7 @@ class TimerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     notices: tuple[Notice, ...] = ()
     every_ns: int = 0
     watched_since: int = 0
+    records: Mapping[str, UpgradeRecord] = {}
 
 
 def evolve(state: TimerState, event: TimerEvent) -> TimerState:
@@ -94,8 +132,15 @@ def evolve(state: TimerState, event: TimerEvent) -> TimerState:
             return replace(state, notices=event.notices)
         case AllProjectsWatched():
             return replace(state, every_ns=event.every_ns, watched_since=event.at)
+        case UpgradeRecorded():
+            notices = _without_warnings(state, event.project)
+            return replace(state, notices=notices, records={**state.records, event.project: event.record})
         case _:
             assert_never(event)
+
+
+def _without_warnings(state: TimerState, project: str) -> tuple[Notice, ...]:
+    return tuple(notice for notice in state.notices if not (notice.is_warning and notice.project == project))
 
 
 def decide(state: TimerState, command: TimerCommands) -> tuple[Event, ...]:
@@ -109,6 +154,9 @@ def decide(state: TimerState, command: TimerCommands) -> tuple[Event, ...]:
         case WatchAllProjects():
             is_new = command.every_ns != state.every_ns
             return (AllProjectsWatched(at=command.at, every_ns=command.every_ns),) if is_new else ()
+        case RecordUpgrade(project=project, record=record):
+            is_known = state.records.get(project) == record and _without_warnings(state, project) == state.notices
+            return () if is_known else (UpgradeRecorded(project=project, record=record),)
         case _:
             assert_never(command)
 

@@ -46,6 +46,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_hooks: One of the `services` has a `pre_start` hook.
         may_roll_back: False with `--no-rollback`.
         is_online: `--online`: only the changed services are stopped, and the data goes back only if a user says so.
+        is_repeated: `docker upgrade --all` has begun it.
         follows_other_changes: Other clients have replaced containers since the previous upgrade or rollback.
         snapshot_name: The `NAME` in `VOLUME@NAME` of the upgrade's snapshots.
         saved_data: The volumes and folders that get a snapshot.
@@ -72,6 +73,7 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_hooks: bool = False
     may_roll_back: bool = True
     is_online: bool = False
+    is_repeated: bool = False
     follows_other_changes: bool = False
     snapshot_name: str = ""
     saved_data: tuple[str, ...] = ()
@@ -610,7 +612,7 @@ def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ..
             return (ending(container_ids=container_ids),)
         case ReportOutcome(outcome=outcome):
             last = state.dry_run_outcome if outcome.is_dry_run else state.outcome
-            return () if outcome == replace(last, is_news=False) else (OutcomeReported(outcome=outcome),)
+            return () if outcome == replace(last, is_news=False, summary="") else (OutcomeReported(outcome=outcome),)
         case SetBreakage():
             return () if command.breakage == state.breakage else (BreakageChanged(breakage=command.breakage),)
         case NoteImages():

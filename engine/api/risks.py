@@ -102,7 +102,7 @@ GROUPS = (
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
         "container.egress image.list network.list snapshot.list backup.list project.list "
-        "undo.list upgrade.list upgrade.inspect "
+        "undo.list upgrade.list upgrade.inspect upgrade.record "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "upgrade.outcome supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",

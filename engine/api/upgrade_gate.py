@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 from quart import Response
 
-from engine.aggregates.values.container.compose import PROJECT_LABEL, owning_project
+from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL, owning_project
 from engine.api.http.app import Route
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import EngineRequest
@@ -43,6 +43,8 @@ class UpgradeGate:
         token = request.headers.get(TOKEN_HEADER, "")
         projects = await self._projects_of(request) if self._views.upgrades.locked else set()
         with self._sessions.admitting(token, projects):
+            if token and (files := self._sessions.by_token(token).assignment.compose_files):
+                request.imposed_labels[CONFIG_FILES_LABEL] = ",".join(files)
             return await route()
 
     async def _projects_of(self, request: EngineRequest) -> set[str]:

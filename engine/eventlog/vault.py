@@ -9,6 +9,7 @@ Does not know: which values are secret, and when a key is erased (a reactor deci
 from __future__ import annotations
 
 import contextlib
+import hmac
 import logging
 import sqlite3
 from collections.abc import AsyncIterator, Iterable
@@ -69,9 +70,16 @@ class Vault:
         Raises:
             DriverError: A new key cannot be stored.
         """
+        return encryption.encrypt(await self._key_of(owner), self._entropy.token(NONCE_BYTES), owner, value)
+
+    async def digest(self, owner: str, value: bytes) -> str:
+        """Return a hexadecimal HMAC with the key of an owner that encrypts nothing. Raises like `encrypt`."""
+        return hmac.digest(await self._key_of(owner), value, "sha256").hex()
+
+    async def _key_of(self, owner: str) -> bytes:
         while (key := self._keys.get(owner)) is None:
             await self._make_keys(owner)
-        return encryption.encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
+        return key
 
     async def new_container_id(self) -> ContainerID:
         """Return a random id whose key is on disk already, so that most creations need no write here.

@@ -287,6 +287,8 @@ def _own_sentence(event: Event) -> str:
         # Backups
         case timer.TimerRunReported():
             return " ".join(event.lines) or f"has {len(event.notices)} notices left"
+        case timer.UpgradeRecorded():
+            return f"recorded how {event.project} is upgraded, in {event.record.invocation.folder}"
         case timer.AllProjectsWatched():
             return f"is due every {format_duration(event.every_ns)}" if event.every_ns else "is no longer watched"
         case backup.BackupsWatched():

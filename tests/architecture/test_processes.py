@@ -27,6 +27,7 @@ EXCEPTIONS = {
     "engine.drivers.plugins.nri": "starts plugins that the administrator has installed",
     "engine.eventlog.archive.archiver": "compresses the engine's own log",
     "engine.cli.plugins.accounts": "a client, which asks whether another user can read a file",
+    "engine.cli.plugins.upgrade_all": "a client, which upgrades each project as its user",
     "engine.cli.plugins.client": "a client, which connects through the user's docker CLI",
     "engine.cli.plugins.credentials": "a client, which asks the user's credential helper",
     "engine.cli.plugins.compose": "a client, which runs the user's Compose",

@@ -113,6 +113,24 @@ class TagMove(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_pulled: bool = False
 
 
+class Invocation(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """Where and how a client of `docker upgrade` has run Compose. Paths are absolute.
+
+    Attributes:
+        folder: The working directory.
+        options: Compose's options, such as `-f` and its value.
+        project_folder: The folder to which Compose has related the project's paths.
+        compose_files: The Compose files, in their order, without those of `include` and `extends`.
+        other_files: The other files that Compose is known to read if they exist, such as those with variables.
+    """
+
+    folder: str
+    options: tuple[str, ...] = ()
+    project_folder: str
+    compose_files: tuple[str, ...] = ()
+    other_files: tuple[str, ...] = ()
+
+
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
     """The digest to which an image tag pointed in its registry, when the engine last checked for updates.
 
@@ -156,6 +174,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         reasons: The key of each `Omission` that the run reports, and `held` after a rollback. They prevent repeated
             notifications: a later run that changes nothing sends one only if it has a warning with a new key. For a dry
             run, this field holds the new digests instead.
+        failing_reasons: The keys of those omissions whose own exit code is not 0.
+        summary: The news of a run of `docker upgrade --all` that has not failed, for the one message of its night.
         is_news: The message is to be sent to webhooks.
         is_urgent: The message says that something must be done.
         container_id: The container that has failed first, or "".
@@ -166,6 +186,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     details: tuple[str, ...] = ()
     warning: str = ""
     reasons: tuple[str, ...] = ()
+    failing_reasons: tuple[str, ...] = ()
+    summary: str = ""
     is_news: bool = False
     is_urgent: bool = False
     is_dry_run: bool = False

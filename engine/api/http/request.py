@@ -184,6 +184,11 @@ class EngineRequest(TrioRequest):
         return MultiDict(parse_qsl(self.query_string.decode(errors=errors), keep_blank_values=True, errors=errors))
 
     @functools.cached_property
+    def imposed_labels(self) -> dict[str, str]:
+        """The labels that a container gets if this request creates one, whatever its body says."""
+        return {}
+
+    @functools.cached_property
     def ignored_fields(self) -> list[str]:
         """The paths of the body's fields that are not applied. The decoder and the route add to them."""
         return []

@@ -10,6 +10,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from engine.aggregates.snapshot import SnapshotState
+from engine.aggregates.timer import UpgradeRecord
 from engine.aggregates.upgrade import Upgrade, UpgradeState
 from engine.aggregates.values.upgrade import Outcome
 from engine.api.http.json_bodies import decode_body
@@ -20,6 +21,7 @@ from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.api.serializers.times import rfc3339_nano
 from engine.api.upgrade_gate import TOKEN_HEADER
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat.duration import format_duration
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.upgrade.locks import RunLock
 from engine.operations.upgrade.rollbacks import RollbackOperations, RollbackOptions
@@ -79,6 +81,11 @@ def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
     @routes.get("/upgrades/<name>/outcome")
     async def outcome(name: str) -> Response:
         return json_response(_outcome(await runs.outcome(name)))
+
+    @routes.get("/upgrades/<name>/record")
+    async def record(name: str) -> Response:
+        found = runs.records.get(name)
+        return json_response({"Record": found and _record(found)})
 
     @routes.post("/upgrades/<name>/report")
     async def report(name: str) -> Response:
@@ -164,7 +171,22 @@ def _message(message: Message) -> dict[str, object]:
 
 
 def _outcome(outcome: Outcome) -> dict[str, object]:
-    return {"ExitCode": outcome.exit_code, "Lines": outcome.lines, "Details": outcome.details}
+    return {
+        "ExitCode": outcome.exit_code,
+        "Lines": outcome.lines,
+        "Details": outcome.details,
+        "Summary": outcome.summary,
+    }
+
+
+def _record(record: UpgradeRecord) -> dict[str, object]:
+    return {
+        "Uid": record.uid,
+        "Invocation": record.invocation,
+        "NoRollback": record.no_rollback,
+        "Online": record.is_online,
+        "Timeout": format_duration(record.timeout_ns) if record.timeout_ns else "",
+    }
 
 
 def _row(state: UpgradeState, upgrade: Upgrade, snapshots: list[SnapshotState]) -> dict[str, object]:

@@ -34,6 +34,17 @@ class Account(NamedTuple):
             options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": groups}
         return options
 
+    def become(self) -> None:
+        """Give this process the user's ids, folder and environment, for good. Raises OSError."""
+        options = self.process_options()
+        if "user" in options:
+            os.setgroups(options["extra_groups"])
+            os.setgid(options["group"])
+            os.setuid(options["user"])
+        os.chdir(self.folder)
+        os.environ.clear()
+        os.environ.update(options["env"])
+
     def can_read(self, path: str) -> bool:
         return not subprocess.run(["test", "-r", path], check=False, **self.process_options()).returncode
 

@@ -27,8 +27,30 @@ PROJECT_OPTIONS = (
     Argument("--env-file", "a file with variables", "FILE", "*"),
     Argument("--profile", "a profile to enable", "NAME", "*"),
 )
+READ_S_MAX = 120
+_ALL_SERVICES = ("--profile", "*", "config", "--no-consistency", "--services")
+_UNSET = ("variable is not set", "required variable")
+_YAML_ESCAPES = {code: f"\\u{code:04x}" for code in (*range(0x7F, 0xA0), 0x2028, 0x2029, 0xFEFF, 0xFFFE, 0xFFFF)}
 _HOOK_FAILED = " hook exited with status "
 """Follows the name of the service. Only this text tells a failed hook from other errors of Compose."""
+
+
+class ChangedProjectError(CommandError):
+    """`docker upgrade --all` must not deploy a project as it is now. The message says why, and follows "because"."""
+
+
+def compose_options(arguments: Namespace) -> list[str]:
+    """Return the words by which the user has named the project."""
+    options: list[str] = []
+    for option in (argument.names.split()[-1] for argument in PROJECT_OPTIONS):
+        for value in getattr(arguments, option.removeprefix("--").replace("-", "_")):
+            options += (option, value)
+    return options
+
+
+def _document(model: object) -> str:
+    """Return JSON that Compose can read as YAML, which has no surrogate pairs, and takes some characters for breaks."""
+    return json.dumps(model, ensure_ascii=False).translate(_YAML_ESCAPES)
 
 
 class Compose:
@@ -36,10 +58,8 @@ class Compose:
 
     def __init__(self, client: Client, arguments: Namespace) -> None:
         self._client = client
-        self._options: list[str] = []
-        for option in (argument.names.split()[-1] for argument in PROJECT_OPTIONS):
-            for value in getattr(arguments, option.removeprefix("--").replace("-", "_")):
-                self._options += (option, value)
+        self._options = compose_options(arguments)
+        self._input = ""
         self._process: subprocess.Popen[bytes] | None = None
         self._is_killed = False
 
@@ -58,11 +78,13 @@ class Compose:
             The exit code, and the service of which a `post_start` or `pre_stop` hook has failed, or "".
         """
         failed_hook = ""
-        with self._config_with(headers) as folder:
+        with self._config_with(headers) as folder, open(os.memfd_create("model"), "w+") as model:
+            model.write(self._input)
+            model.seek(0)
             command = [*self._client.docker, "--config", folder, "compose", *self._options, *words]
             with subprocess.Popen(
                 command,
-                stdin=subprocess.DEVNULL,
+                stdin=model,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
@@ -120,8 +142,7 @@ class Compose:
 
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         """Return the services of inactive profiles. An error in one of them must not fail the upgrade."""
-        words = ["compose", *self._options, "--profile", "*", "config", "--no-consistency", "--services"]
-        done = subprocess.run([*self._client.docker, *words], input="", capture_output=True, text=True, check=False)
+        done = subprocess.run(self.command(*_ALL_SERVICES), input="", capture_output=True, text=True, check=False)
         return [name for name in done.stdout.split() if name not in model["services"]]
 
     def model_of_all_profiles(self) -> Any:
@@ -136,7 +157,12 @@ class Compose:
         It takes two steps, because `--hash` alone does not read an `env_file`. The first prints JSON, because
         Compose's YAML changes some texts with line breaks.
         """
-        resolved = self._output([*self._options, "config", "--format", "json"])
+        model = self.model()
+        for service in model["services"].values():
+            # Version 2.26 hashes `depends_on`, from which `up` has dropped the services of inactive profiles.
+            for inactive in service.get("depends_on", {}).keys() - model["services"].keys():
+                del service["depends_on"][inactive]
+        resolved = _document(model)
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as override:
             json.dump({"services": overrides}, override)
             override.flush()
@@ -152,3 +178,67 @@ class Compose:
         if done.returncode:  # Compose has printed the reason. It is not recorded, because it may quote secrets.
             raise CommandError(f"`docker compose config` has failed with exit code {done.returncode}.")
         return done.stdout
+
+
+class FrozenCompose(Compose):
+    """Compose for a model that was read once, whatever happens to the files afterwards.
+
+    Compose does not name all files that it reads, so a container may be able to write one. Between a check and `up`, it
+    could add settings, hooks, or a `provider` that runs on the host. So `stop` and `up` get the checked model on their
+    standard input.
+    """
+
+    def __init__(self, client: Client, arguments: Namespace, printed: str, inactive: Sequence[str]) -> None:
+        super().__init__(client, arguments)
+        self._printed = printed
+        self._inactive = list(inactive)
+        model = self.model()
+        # An optional dependency may name a service of an inactive profile, and its containers are no orphans.
+        model["services"] |= {name: {"image": "none", "profiles": ["ishmael-inactive"]} for name in inactive}
+        self._input = _document(model)
+
+    def model(self) -> Any:
+        return json.loads(self._printed)
+
+    def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
+        return self._inactive
+
+
+def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> tuple[FrozenCompose, str]:
+    """Read the files of a project once. `folder` is the one to which Compose relates their paths.
+
+    Returns:
+        Compose for that model, and advice about variables that are not set, as a sentence after a space, or "".
+    Raises:
+        ChangedProjectError: Compose cannot read the files, or they name another project.
+    """
+    compose = Compose(client, arguments)
+
+    def read(*words: str) -> subprocess.CompletedProcess[str]:
+        try:
+            return subprocess.run(
+                compose.command(*words), input="", capture_output=True, text=True, timeout=READ_S_MAX, check=False
+            )
+        except subprocess.TimeoutExpired as error:  # One of the files may have become a pipe.
+            raise ChangedProjectError(f"Compose has not read its files within {READ_S_MAX} seconds.") from error
+
+    done = read("config", "--format", "json")
+    advice = ""
+    if any(text in done.stderr for text in _UNSET):
+        advice = f" Variables are not set, and the timer has none of your shell's: first put them into {folder}/.env."
+    if done.returncode:
+        sys.stderr.write(done.stderr)  # It is not recorded, because it may quote secrets.
+        raise ChangedProjectError(f"Compose cannot read its files.{advice}")
+    model = json.loads(done.stdout)
+    if model["name"] != project:
+        raise ChangedProjectError(f"its files now name another project.{advice}")
+    services = read(*_ALL_SERVICES).stdout.split()
+    options = Namespace(
+        file=["-"],
+        project_name=[project],
+        project_directory=[folder],
+        env_file=arguments.env_file,
+        profile=sorted({profile for service in model["services"].values() for profile in service.get("profiles", ())}),
+    )
+    inactive = [name for name in services if name not in model["services"]]
+    return FrozenCompose(client, options, done.stdout, inactive), advice

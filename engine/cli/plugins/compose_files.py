@@ -1,4 +1,4 @@
-"""Notices that a run of `docker upgrade` lacks a file with which its project was deployed.
+"""Finds the files that a run of `docker upgrade` reads, and notices if its project was deployed with another.
 
 Compose does not print which files it reads, so this finds them in the same way. Source: compose-go cli/options.go.
 """
@@ -8,12 +8,13 @@ from __future__ import annotations
 import os
 import shlex
 from argparse import Namespace
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
-from engine.cli.plugins.compose import Compose
-from engine.cli.plugins.projects import COMPOSE, containers_with, folder_of
+from engine.cli.plugins.compose import Compose, compose_options
+from engine.cli.plugins.projects import COMPOSE, absolute, containers_with
 from engine.lib.files import is_file
 
 _FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
@@ -28,7 +29,8 @@ def check_same_files(client: Client, compose: Compose, arguments: Namespace, pro
     labels = max(rows, key=lambda row: row["Created"])["Labels"] if rows else {}
     files = _existing(labels.get(f"{COMPOSE}project.config_files", "").split(","))
     env_files = _existing(labels.get(f"{COMPOSE}project.environment_file", "").split(","))
-    read = set(map(os.path.realpath, _files_of_run(compose, arguments))) if files or env_files else set()
+    files_of_run = _compose_files(compose, arguments) if files or env_files else []
+    read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))
     if unread := [path for path in (*files, *env_files) if os.path.realpath(path) not in read]:
         options = [word for path in files for word in ("-f", path)]
         options += [word for path in env_files for word in ("--env-file", path)]
@@ -39,14 +41,38 @@ def check_same_files(client: Client, compose: Compose, arguments: Namespace, pro
         )
 
 
-def _files_of_run(compose: Compose, arguments: Namespace) -> list[str]:
-    """Return the Compose files and the files with variables that Compose reads without `-f`."""
+def invocation_of(compose: Compose, arguments: Namespace) -> dict[str, object]:
+    """Return how this run calls Compose, as the engine records it (`Invocation`)."""
+    files = _compose_files(compose, arguments)
+    others = [*_env_files(files, arguments), *compose_model.service_files(compose.model_with_env_files() or {})]
+    if not arguments.file:
+        others += default_paths(os.curdir)
+    folders = [*arguments.project_directory[-1:], *map(os.path.dirname, files), os.curdir]
+    return {
+        "Folder": absolute(os.curdir),
+        "Options": compose_options(arguments),
+        "ProjectFolder": absolute(folders[0]),
+        "ComposeFiles": list(map(absolute, files)),
+        "OtherFiles": sorted({absolute(path) for path in others if path}),
+    }
+
+
+def default_paths(folder: str) -> list[str]:
+    """Return the paths at which Compose looks for files by itself in a folder."""
+    return [os.path.join(folder, name) for name in (*_FILE_NAMES, *_OVERRIDE_NAMES, ".env")]
+
+
+def _compose_files(compose: Compose, arguments: Namespace) -> list[str]:
+    if arguments.file:
+        return list(arguments.file)
     if named := compose.variable("COMPOSE_FILE"):
-        files = named.split(compose.variable("COMPOSE_PATH_SEPARATOR") or os.pathsep)
-    else:
-        files = _default_files(Path(folder_of(arguments)))
+        return named.split(compose.variable("COMPOSE_PATH_SEPARATOR") or os.pathsep)
+    return _default_files(Path(absolute((arguments.project_directory or [os.curdir])[-1])))
+
+
+def _env_files(files: Sequence[str], arguments: Namespace) -> list[str]:
     default_env_files = [os.path.join(os.path.dirname(path), ".env") for path in (".", *files[:1])]
-    return [*files, *(arguments.env_file or [*os.environ.get("COMPOSE_ENV_FILES", "").split(","), *default_env_files])]
+    return list(arguments.env_file or [*os.environ.get("COMPOSE_ENV_FILES", "").split(","), *default_env_files])
 
 
 def _default_files(start: Path) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import posixpath
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
@@ -96,6 +96,18 @@ def bound_paths(model: Mapping[str, Any], name: str) -> list[str]:
     """Return all paths of the host that a service binds, including its secrets and configs."""
     mounts: dict[str, Any] = _mounts(model["services"][name], model.get("volumes", {})) | secret_mounts(model, name)
     return [mount["Source"] for mount in mounts.values() if mount["Source"].startswith("/")]
+
+
+def service_files(model: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the paths that `env_file` and `label_file` name in a model of `Compose.model_with_env_files`."""
+    for service in model.get("services", {}).values():
+        for entries in (service.get("env_file") or [], service.get("label_file") or []):
+            for entry in [entries] if isinstance(entries, str) else entries:
+                yield _unescaped(entry if isinstance(entry, str) else entry["path"])
+
+
+def hash_of(model: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(model, sort_keys=True).encode()).hexdigest()
 
 
 def external_names(model: Mapping[str, Any], kind: str) -> list[str]:

@@ -28,6 +28,13 @@ def first_containers(client: Client, project: str) -> dict[str, str]:
     return {row["Labels"].get(f"{COMPOSE}service", ""): row["Id"] for row in rows}
 
 
+def absolute(path: str) -> str:
+    """Complete a path as Compose does: with the working directory as the shell has entered it, through its links."""
+    shown = os.environ.get("PWD", "")
+    is_current = shown.startswith("/") and os.path.realpath(shown) == os.getcwd()
+    return os.path.normpath(os.path.join(shown if is_current else os.getcwd(), path))
+
+
 def folder_of(arguments: Namespace) -> str:
     folders: list[str] = [*arguments.project_directory[-1:], *map(os.path.dirname, arguments.file), os.curdir]
     return os.path.abspath(folders[0])

@@ -21,11 +21,12 @@ from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
-from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose
-from engine.cli.plugins.compose_files import check_same_files
+from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, freeze
+from engine.cli.plugins.compose_files import check_same_files, invocation_of
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
 from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder
+from engine.cli.plugins.upgrade_all import upgrade_all
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
@@ -48,11 +49,15 @@ class _Lock(NamedTuple):
 class _Run:
     """One run for a project. Methods raise CommandError.
 
+    Args:
+        recorded: The `Invocation` that `docker upgrade --all` repeats; None for a person's run.
+
     Attributes:
         has_begun: The engine has begun an upgrade, and so records the outcome itself.
     """
 
-    def __init__(self, client: Client, compose: Compose, arguments: Namespace) -> None:
+    def __init__(self, client: Client, compose: Compose, arguments: Namespace, recorded: object = None) -> None:
+        self._recorded = recorded
         self._client = client
         self._compose = compose
         self._arguments = arguments
@@ -68,10 +73,13 @@ class _Run:
             self._model = self._compose.model()
             if self._model["name"] != self.name:
                 raise CommandError(f"The Compose file no longer names the project {self.name}. Try again.")
-        check_same_files(self._client, self._compose, self._arguments, self.name)
+        if not self._recorded:
+            check_same_files(self._client, self._compose, self._arguments, self.name)
         request = self._request() | {"Lock": lock.lock_id}
         preview = self._client.post_json(_path(self.name, "plan"), request)
-        if not arguments.dry_run:
+        if preview["Changed"]:
+            raise ChangedProjectError(f"{preview['Changed']}.")
+        if not (arguments.dry_run or self._recorded):
             request |= self._build(preview["Selected"], preview["Missing"], may_pull=not request["MinAge"])
         if preview["Registries"]:
             say(f"Asking the registries about the images of {self.name}.")
@@ -123,6 +131,9 @@ class _Run:
             "DryRun": arguments.dry_run,
             "Timeout": duration_of("--timeout", arguments.timeout),
             "MinAge": duration_of("--min-age", arguments.min_age),
+            "Invocation": self._recorded or invocation_of(self._compose, arguments),
+            "ModelHash": compose_model.hash_of(model),
+            "IsRepeated": bool(self._recorded),
         }
 
     def _pull(self, images_by_service: Mapping[str, Sequence[str]]) -> dict[str, str]:
@@ -225,9 +236,23 @@ def upgrade_project(client: Client, arguments: Namespace) -> Any:
         raise
 
 
+def _repeat(client: Client, arguments: Namespace, project: str, invocation: Mapping[str, Any]) -> Any:
+    """Repeat a recorded run for `docker upgrade --all`, and return its outcome. Raises CommandError."""
+    with _locked(client, project) as lock:
+        compose, advice = freeze(client, arguments, project, invocation["ProjectFolder"])
+        try:
+            return _Run(client, compose, arguments, invocation).upgrade(lock)
+        except ChangedProjectError as error:
+            raise ChangedProjectError(f"{error}{advice}") from error
+
+
 def _run(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # Child processes inherit that.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if arguments.all:
+        raise SystemExit(upgrade_all(client, arguments, _repeat))
+    if getattr(arguments, "except"):
+        raise CommandError("--except needs --all.")
     outcome = upgrade_project(client, arguments)
     print_outcome(outcome)
     raise SystemExit(outcome["ExitCode"])
@@ -306,6 +331,8 @@ PLUGIN = Command(
     (
         Argument("service", "update only these services, and those that are connected to them", "SERVICE", "*"),
         *PROJECT_OPTIONS,
+        Argument("--all", "repeat the last `docker upgrade` of each project, and deploy only new images"),
+        Argument("--except", "with --all: leave this project alone", "PROJECT", "*"),
         Argument("--build", "build all images that the Compose file builds"),
         Argument("--pull", "`missing`: pull only the images that are not on the host", "POLICY"),
         Argument("--timeout", "how long the new version may take to work, such as 1h", "DURATION"),
@@ -316,7 +343,8 @@ PLUGIN = Command(
         Argument("--dry-run", "only ask the registries, make the checks, and say what would change"),
         Argument("--min-age", "deploy an image only if its tag has had it for this long, such as 3d", "DURATION"),
     ),
-    examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry --timeout 1h wiki",
+    examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry --timeout 1h wiki\n"
+    "upgrade --all --min-age 3d --except shop",
 )
 
 

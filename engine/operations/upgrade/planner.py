@@ -120,6 +120,7 @@ class UpgradePlanner:
             stopped += (state for state in run.plan.containers if self._writes(state, saved))
         grace_s = (stop_timeout_s(state, config.default_stop_timeout_s) for state in stopped)
         limits = self._observer.limits(run.request.timeout)
+        invocation = run.request.invocation
         return Assignment(
             sources=self._surveyor.snapshot_sources(run.survey),
             left_out=run.survey.left_out,
@@ -130,6 +131,7 @@ class UpgradePlanner:
             tags=run.plan.images.tags_to_set(run.plan.services),
             stop_timeout_s=limits.timeout_s + sum(EXTENSION_S_MAX if seconds < 0 else seconds for seconds in grace_s),
             timeout_ns=run.request.timeout,
+            compose_files=invocation.compose_files if invocation and run.request.is_repeated else (),
         )
 
     def upgrade(self, run: Run, members: tuple[Member, ...], cause: Cause) -> Upgrade:
@@ -154,6 +156,7 @@ class UpgradePlanner:
             has_hooks=any(request.services[name].hook_images for name in plan.services),
             may_roll_back=not request.no_rollback,
             is_online=request.online,
+            is_repeated=request.is_repeated,
             follows_other_changes=not set(state.container_ids).issuperset(member.container_id for member in members),
             snapshot_name=self._snapshots.new_name("upgrade-", (*saved_names, *absent_names)),
             saved_data=saved_names,

@@ -26,6 +26,7 @@ from engine.operations.image.delete import ImageRemovals
 from engine.operations.upgrade.locks import PING_S, RunLock, RunLocks
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.planner import Run, UpgradePlanner
+from engine.operations.upgrade.records import UpgradeRecords
 from engine.operations.upgrade.sessions import Session, Sessions, Step
 from engine.operations.upgrade.tags import LocalTags, TagChecks
 from engine.planning.upgrade import messages
@@ -50,6 +51,7 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         errors: The error for each image name about which its registry has not answered.
         pulls: The images to pull for each service, as `name@digest`.
         missing: The selected services whose image is not on this host.
+        changed: For `docker upgrade --all`: why the run would deploy more than new images, as a clause; or "".
     """
 
     selected: Sequence[str] = ()
@@ -58,6 +60,7 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     errors: Mapping[str, str] = {}
     pulls: Mapping[str, Sequence[str]] = {}
     missing: Sequence[str] = ()
+    changed: str = ""
 
 
 class Instruction(NamedTuple):
@@ -79,6 +82,7 @@ class UpgradeRuns:
     Attributes:
         local_tags: Moves the tags on this host.
         locks: Makes the runs for one project wait for each other.
+        records: Knows how a person has last upgraded each project.
     """
 
     def __init__(
@@ -99,6 +103,7 @@ class UpgradeRuns:
         self._image_removals = image_removals
         self.local_tags = local_tags
         self.locks = RunLocks(store)
+        self.records = UpgradeRecords(store)
 
     async def preview(
         self, project: str, request: UpgradeRequest, credentials: Mapping[str, Credentials] | None, cause: Cause
@@ -111,6 +116,8 @@ class UpgradeRuns:
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
             return Preview()
+        if changed := await self._beyond_images(run):
+            return Preview(changed=changed)
         names = run.plan.images.to_ask(run.plan.selected)
         errors: Mapping[str, str] = {}
         if credentials is not None:
@@ -128,6 +135,15 @@ class UpgradeRuns:
             missing=[name for name in selected if request.services[name].image in plan.missing_images(name)],
         )
 
+    async def _beyond_images(self, run: Run) -> str:
+        """Return why a run of `docker upgrade --all` would deploy more than new images, as a clause; or ""."""
+        if not run.request.is_repeated:
+            return ""
+        if not await self.records.has_model(run.state.project, run.request):
+            return "Compose now reads other settings than at its last `docker upgrade`"
+        services = run.plan.with_other_settings()
+        return f"the containers of {messages.listed(services)} have other settings than its files" if services else ""
+
     async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
         """Upgrade a Compose project if its containers differ from the services in the request.
 
@@ -138,6 +154,7 @@ class UpgradeRuns:
         lock = self.locks.renew(project, request.lock) if request.lock else None
         try:
             outcome = await self._run(project, request, lock, send, cause)
+            await self.records.record(project, request, outcome, cause)
         finally:
             if lock is not None:
                 self.locks.release(project, lock)
@@ -152,6 +169,8 @@ class UpgradeRuns:
         if run.plan.changes and not request.dry_run:
             await self._observer.settle(project, send)
             run = await self._planner.plan(project, request)
+        if changed := await self._beyond_images(run):
+            raise Rejected(Reason.CONFLICT, f"{project} has just changed: {changed}")
         plan = run.plan
         if plan.changes or request.dry_run:
             run = await self._planner.check(run, cause)
@@ -165,14 +184,14 @@ class UpgradeRuns:
         if request.dry_run:
             changes = {} if refusals else plan.changes
             reasons = (*refusals, *plan.omissions, *messages.about_troubles(troubles))
-            return await self._report(project, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
+            return await self._report_run(run, messages.dry_run(run.state, changes, reasons, plan.new_digests()), cause)
         await self._note_images(project, plan.pulled_or_replaced(), cause)
         if plan.changes and not refusals:
             outcome = await self._upgrade(run, lock, send, cause)
             await self._note_images(project, (), cause)
         else:
             outcome = messages.without_upgrade(run.state, (*refusals, *plan.omissions), troubles)
-            await self._report(project, outcome, cause)
+            outcome = await self._report_run(run, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)
         return outcome
@@ -260,6 +279,10 @@ class UpgradeRuns:
 
     def _state(self, project: str) -> UpgradeState:
         return self._store.log.state(UPGRADE, project)
+
+    async def _report_run(self, run: Run, outcome: Outcome, cause: Cause) -> Outcome:
+        outcome = messages.for_summary(outcome) if run.request.is_repeated else outcome
+        return await self._report(run.state.project, outcome, cause)
 
     async def _report(self, project: str, outcome: Outcome, cause: Cause) -> Outcome:
         await self._store.log.execute(ReportOutcome(project=project, outcome=outcome), cause=cause)

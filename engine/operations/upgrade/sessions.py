@@ -48,6 +48,8 @@ class Assignment(NamedTuple):
         tags: The tags to set before `compose up`, each with the `name@digest` or the id of its image.
         stop_timeout_s: The time that the client gets for `compose stop`.
         timeout_ns: The user's `--timeout`, or 0.
+        compose_files: The files that the labels of new containers are to name, if Compose gets their model on its
+            standard input, and so does not know them.
     """
 
     sources: Sequence[VolumeState | Folder]
@@ -59,6 +61,7 @@ class Assignment(NamedTuple):
     tags: Mapping[str, str]
     stop_timeout_s: float
     timeout_ns: int
+    compose_files: Sequence[str] = ()
 
 
 class Phase(enum.Enum):

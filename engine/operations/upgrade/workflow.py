@@ -286,7 +286,7 @@ class UpgradeWorkflow:
         await self._store.log.execute(
             KeepUpgrade(project=project, container_ids=container_ids),
             SetBreakage(project=project, breakage=breakage),
-            ReportOutcome(project=project, outcome=outcome),
+            ReportOutcome(project=project, outcome=messages.for_summary(outcome) if upgrade.is_repeated else outcome),
             cause=_cause(upgrade),
         )
 

@@ -18,6 +18,8 @@ from engine.lib.printable import abridged, printable
 
 HELD = "held"
 """The key of the omission of versions that were rolled back. The rollback's own message has announced it."""
+WAITING = "waiting"
+"""The key of the omission of updates that wait for such a version."""
 UNREPAIRED = "unrepaired"
 EXPOSED = "exposed"
 NAMES_MAX = 5
@@ -75,6 +77,21 @@ def about_troubles(troubles: Mapping[str, Baseline]) -> list[Omission]:
         )
         for service, baseline in troubles.items()
     ]
+
+
+def is_complete_but_for_held(outcome: Outcome) -> bool:
+    """Return whether a run has succeeded, or has only skipped versions that were rolled back."""
+    if outcome.exit_code is ExitCode.INCOMPLETE and outcome.failing_reasons:
+        return {HELD, WAITING}.issuperset(outcome.failing_reasons)
+    return outcome.exit_code is ExitCode.SUCCESS
+
+
+def for_summary(outcome: Outcome) -> Outcome:
+    """Return the outcome of a project in `docker upgrade --all`, of which only a failure is sent at once."""
+    if outcome.exit_code is not ExitCode.SUCCESS or not outcome.is_news:
+        return outcome
+    *facts, advice, _more = outcome.lines
+    return replace(outcome, is_news=False, summary=" ".join((*facts, advice) if outcome.warning else facts))
 
 
 def without_containers(project: str, other_projects: Collection[str]) -> Outcome:
@@ -356,6 +373,7 @@ def _outcome(
         details=tuple(_line(f"{omission.text}. {omission.advice}".rstrip()) for omission in further),
         warning=_line(f"`docker upgrade` of {project} is incomplete. {warnings[0]}") if warnings else "",
         reasons=tuple(omission.key for omission in omissions),
+        failing_reasons=tuple(omission.key for omission in omissions if omission.exit_code),
         is_news=True,
         is_urgent=breakage is not None,
     )

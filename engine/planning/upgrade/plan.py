@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
@@ -27,7 +28,7 @@ from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import ImageID, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
-from engine.aggregates.values.upgrade import Baseline, Omission, TagMove, Version
+from engine.aggregates.values.upgrade import Baseline, ExitCode, Omission, TagMove, Version
 from engine.aggregates.values.volume.folders import Data, is_within, overlap
 from engine.formats.project.inventory import Inventory, Method
 from engine.planning.container.status import is_stopped
@@ -37,7 +38,7 @@ from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.local_tags import has_its_tags, running_tags, tag_of, tagged_id
 from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
-from engine.planning.upgrade.messages import HELD, about_exposed, described, listed, utc_minute
+from engine.planning.upgrade.messages import HELD, WAITING, about_exposed, described, listed, utc_minute
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
@@ -138,6 +139,8 @@ class UpgradePlan:
         if self._is_pruned_job(name):
             is_held = any(version.settings for version in self._held_versions_of(name))
             return "new version" if is_held else ""
+        if not containers and self._request.is_repeated:  # It was in the recorded model, so it was removed or pruned.
+            return ""
         if not containers or not wanted.replicas:
             return "removed" if containers else "new" if wanted.replicas else ""
         image_id = self.images.id_of(wanted.image)
@@ -149,6 +152,12 @@ class UpgradePlan:
                 return _from_to(*labels) or _from_to(*tags) or "new image"
             if sorted(point.image_id for point in container.mounts if point.image_id) != mounted_ids:
                 return "new mounted image"
+        return self._change_of_settings(name)
+
+    def _change_of_settings(self, name: str) -> str:
+        """Like `_change_of`, for a service that has containers, and without regard to their images."""
+        wanted, containers = self._wanted[name], self._deployed[name]
+        for container in containers:
             if wanted.hash not in ("", (container.config.labels or {}).get(CONFIG_HASH_LABEL)):
                 return "new settings"
             if self._changed_network(container):
@@ -156,6 +165,10 @@ class UpgradePlan:
         if any(switch.new for switch in self._switches(name)):  # Compose's hash lacks the names of volumes.
             return "new volume"
         return "" if len(containers) == wanted.replicas else f"{len(containers)} to {wanted.replicas} replicas"
+
+    def with_other_settings(self) -> list[str]:
+        """Return the services whose containers differ from the file in more than their images."""
+        return sorted(filter(self._change_of_settings, self._wanted.keys() & self._deployed.keys()))
 
     def _is_pruned_job(self, name: str) -> bool:
         """Return whether a service has no container, although a present one has waited for it to complete."""
@@ -258,7 +271,12 @@ class UpgradePlan:
             if outdated := with_dependents([name], needs) & self.selected & self._own_changes.keys():
                 text = f"Not updated: {listed(outdated)}, because {name} is stopped"
                 advice = f"Start it with `docker compose start {name}` if you want the update."
-                yield refusal(f"stopped {name}", text, advice)
+                yield self._by_choice(f"stopped {name}", text, advice)
+
+    def _by_choice(self, key: str, text: str, advice: str) -> Omission:
+        """Return an omission that follows from a stop or a rollback. It is no failure of `docker upgrade --all`."""
+        omission = refusal(key, text, advice)
+        return replace(omission, exit_code=ExitCode.SUCCESS) if self._request.is_repeated else omission
 
     def _omissions_of(self, part: Sequence[str]) -> Iterator[Omission]:
         """Yield each reason for which a part cannot be updated."""
@@ -279,10 +297,10 @@ class UpgradePlan:
             )
             advice = f"{broken} does not work. Repair it, or run `docker upgrade --retry`." if broken else ""
             text = f"{subject} the new version of {listed(held)} was rolled back before"
-            yield refusal(HELD, text, advice)
+            yield self._by_choice(HELD, text, advice)
             if waiting := {name: self._own_changes[name] for name in part if name in self._own_changes.keys() - held}:
                 text = f"{described(waiting)} waits for {listed(held)}"
-                yield refusal(f"waiting {listed(waiting)}", text, f"Pin {listed(held)} to the version that runs.")
+                yield self._by_choice(WAITING, text, f"Pin {listed(held)} to the version that runs.")
             if exposed := list(filter(self._is_exposed, held)):
                 yield about_exposed(exposed)
         else:

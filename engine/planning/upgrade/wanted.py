@@ -11,6 +11,7 @@ from engine.aggregates.upgrade import UpgradeState
 from engine.aggregates.values.container.compose import service_name
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.upgrade import Invocation
 from engine.lib.errors import Rejected
 from engine.planning.project.services import WantedService
 from engine.planning.upgrade.local_tags import still_aside, tag_of, tagged_id
@@ -40,6 +41,9 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         timeout: How long the new version may take to pass the check; 0 for the default.
         min_age: For how long a tag must have had its digest; 0 to hold nothing back.
         answers: The answers of the registries, by the names of images in the file.
+        invocation: How the client runs Compose; None if the run is not to be recorded.
+        model_hash: A hash of the project as Compose prints it. It depends on secrets, and so must not be recorded.
+        is_repeated: `docker upgrade --all` repeats the project's recorded run, and may deploy only new images.
     """
 
     services: dict[str, WantedService] = {}
@@ -60,6 +64,9 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     timeout: _Duration = 0
     min_age: _Duration = 0
     answers: dict[str, Answer] = {}
+    invocation: Invocation | None = None
+    model_hash: str = ""
+    is_repeated: bool = False
 
 
 class WantedImages:

@@ -49,6 +49,6 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             assert re.search(rf"last output +cannot migrate.*snapshot +{folder}/config.*held back", explanation, re.S)
             assert "the engine rolled wiki back with its data" in engine.out("why", "wiki-wiki-1")
             assert "was rolled back before" in run_timer("--timeout 1h", 1)
-            guide.run(engine, "Go back later")
+            guide.run(engine, "Go back later", "Update every night")
         assert engine.json("/containers/wiki-wiki-1/json")["Id"] == first
         assert engine.replay("verify").returncode == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal
@@ -122,6 +123,8 @@ async def _create(
 ) -> dict[str, object]:
     version = request.api_version
     name = checked_name(query.text("name")) if query.text("name") else ""
+    if request.imposed_labels:
+        body = replace(body, labels={**(body.labels or {}), **request.imposed_labels})
     container, warnings = convert_create_body(body, version, cgroup_v2=settings.facts.cgroup_v2)
     request.ignored_fields.extend(discarded_fields(body, container, version))
     options = CreateOptions(

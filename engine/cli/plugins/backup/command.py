@@ -12,7 +12,7 @@ from urllib.parse import quote
 from engine.cli.plugins.backup import objects
 from engine.cli.plugins.backup.namespace import join_rootless_engine
 from engine.cli.plugins.backup.plan import Choices, lay_out
-from engine.cli.plugins.backup.project_files import absolute, find_files, project_name
+from engine.cli.plugins.backup.project_files import find_files, project_name
 from engine.cli.plugins.backup.restic import Restic, take_variables
 from engine.cli.plugins.backup.restore import Restore, choose_backup, confirm, read_backup
 from engine.cli.plugins.backup.save import Backup, Job, print_plan
@@ -20,7 +20,7 @@ from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import PROJECT_OPTIONS
 from engine.cli.plugins.output import print_table, print_warnings, say
 from engine.cli.plugins.plugin import Argument, Command, run_plugin
-from engine.cli.plugins.projects import duration_of, projects_in_folder
+from engine.cli.plugins.projects import absolute, duration_of, projects_in_folder
 from engine.lib.files import has_entry
 from engine.lib.gocompat.units import human_size
 

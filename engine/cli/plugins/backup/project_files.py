@@ -18,7 +18,7 @@ from engine.cli.plugins.backup import objects
 from engine.cli.plugins.backup.index import Deployment
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose
-from engine.cli.plugins.projects import COMPOSE, containers_with, first_containers, projects_in_folder
+from engine.cli.plugins.projects import COMPOSE, absolute, containers_with, first_containers, projects_in_folder
 from engine.formats.project.inventory import Category, Inventory
 from engine.lib.files import has_entry, is_directory, is_file
 
@@ -80,7 +80,7 @@ def project_name(client: Client, arguments: Namespace) -> str:
 def find_files(client: Client, project: str, arguments: Namespace) -> ProjectFiles | None:
     """Return a project's files, or None if they are not on this host. Raises CommandError."""
     rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
-    recorded = _recorded_deployments(client, rows)
+    recorded = recorded_deployments(client, rows)
     deployment = _chosen(_given_deployment(arguments), recorded, arguments)
     if deployment is None:
         return None
@@ -141,7 +141,7 @@ def _given_deployment(arguments: Namespace) -> Deployment:
     return Deployment(folder=folder, files=files, env_files=env_files, profiles=profiles)
 
 
-def _recorded_deployments(client: Client, rows: Sequence[Any]) -> list[Deployment]:
+def recorded_deployments(client: Client, rows: Sequence[Any]) -> list[Deployment]:
     """Return how Compose was called for each container, newest first, if those files are on this host."""
     found = []
     for row in sorted(rows, key=lambda row: -row["Created"]):
@@ -173,13 +173,6 @@ def _profiles_of(services: set[str], full_model: Mapping[str, Any] | None) -> li
     return sorted({known[name]["profiles"][0] for name in services if known.get(name, {}).get("profiles")})
 
 
-def absolute(path: str) -> str:
-    """Complete a path as Compose does: with the working directory as the shell has entered it, through its links."""
-    shown = os.environ.get("PWD", "")
-    is_current = shown.startswith("/") and os.path.realpath(shown) == os.getcwd()
-    return os.path.normpath(os.path.join(shown if is_current else os.getcwd(), path))
-
-
 def _default_files(folder: str, env_files: Sequence[str]) -> list[str]:
     """Return the Compose files that Compose finds in a folder by itself."""
     named = _split(_compose_file_in(env_files or [f"{folder}/.env"]))
@@ -204,14 +197,11 @@ def _compose_file_in(env_files: Sequence[str]) -> str:
 
 
 def _env_files(model: Mapping[str, Any]) -> Iterator[str]:
-    for service in model["services"].values():
-        entries = service.get("env_file") or []
-        for entry in [entries] if isinstance(entries, str) else entries:
-            path = entry if isinstance(entry, str) else entry["path"]
-            if is_file(path.replace("$$", "$")):
-                yield path.replace("$$", "$")
-            elif "$" in path:
-                raise CommandError(f"This Compose does not say which file {path} is: write its path without variables.")
+    for path in compose_model.service_files(model):
+        if is_file(path):
+            yield path
+        elif "$" in path:
+            raise CommandError(f"This Compose does not say which file {path} is: write its path without variables.")
 
 
 def _is_listed(inventory: Inventory, path: str) -> bool:

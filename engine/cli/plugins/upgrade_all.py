@@ -1,0 +1,247 @@
+"""`docker upgrade --all`: repeats the recorded `docker upgrade` of each project (docs/reference/upgrades.md).
+
+This process only decides which projects to take. Each upgrade runs in a child that has become the recorded user, so
+nothing reads a project's files, or a user's logins and plugins, with other rights than that user's.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import shlex
+import shutil
+import subprocess
+from argparse import Namespace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from multiprocessing.connection import Connection
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from engine.cli.plugins.accounts import Account, account_of
+from engine.cli.plugins.backup.project_files import recorded_deployments
+from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
+from engine.cli.plugins.compose import ChangedProjectError, compose_options
+from engine.cli.plugins.compose_files import default_paths
+from engine.cli.plugins.output import print_outcome, say
+from engine.cli.plugins.plugin import FAILED
+from engine.cli.plugins.projects import COMPOSE, containers_with, duration_of
+from engine.lib.files import is_directory
+from engine.lib.printable import abridged
+
+_OWN_OPTIONS = ("all", "except", "min_age", "dry_run", "run", "parser")
+_RUNNING = ("running", "restarting", "paused")
+_NAMES_MAX = 10
+_SWARM_TASK_LABEL = "com.docker.swarm.task.id"
+
+Repeat = Callable[[Client, Namespace, str, Mapping[str, Any]], Any]
+"""Runs the upgrade of a project with these arguments and this recorded invocation, and returns its outcome."""
+
+
+class Notice(NamedTuple):
+    """Something that webhooks get when its key first appears. A warning also lasts until it is gone."""
+
+    key: str
+    text: str
+    project: str = ""
+    is_warning: bool = False
+
+
+class Result(NamedTuple):
+    """How the turn of one project has ended. `summary` is its part of the night's message, or ""."""
+
+    exit_code: int = 0
+    summary: str = ""
+    notice: Notice | None = None
+
+
+def upgrade_all(client: Client, arguments: Namespace, repeat: Repeat) -> int:
+    """Take all projects, report the night, and return the exit code. Raises CommandError."""
+    if other := [name for name, value in vars(arguments).items() if value and name not in _OWN_OPTIONS]:
+        option = "the name of a service" if other[0] == "service" else f"--{other[0].replace('_', '-')}"
+        raise CommandError(f"--all repeats the last `docker upgrade` of each project, so it cannot take {option}.")
+    duration_of("--min-age", arguments.min_age)
+    projects = client.json("GET", "/projects")
+    excepted = getattr(arguments, "except")
+    client = _local_client(client)
+    for name in sorted(set(excepted).difference(projects)):
+        say(f"--except names {name}, but there is no such project.")
+    results: list[Result] = []
+    notices: list[Notice] = []
+    for project in (project for project in projects if project not in excepted):
+        try:
+            result = _take(client, project, arguments, repeat)
+        except ConnectionLostError:
+            raise
+        except (CommandError, OSError) as error:
+            result = _failed(client, project, str(error))
+        results.append(result)
+        if result.notice:
+            say(result.notice.text)
+            notices.append(result.notice)
+    if outside := _outside_projects(client):
+        say(f"Not covered, because they are in no Compose project: {abridged(outside, _NAMES_MAX)}.")
+        text = "The container {} is not covered, because it is in no Compose project."
+        notices += (Notice(f"outside {name}", text.format(name)) for name in outside)
+    report = {
+        "Results": [result.summary for result in results if result.summary],
+        "Notices": [
+            {"Key": notice.key, "Text": notice.text, "Project": notice.project, "IsWarning": notice.is_warning}
+            for notice in notices
+        ],
+    }
+    client.post_json("/timers/upgrade/report", report)
+    return max((result.exit_code for result in results), default=0)
+
+
+def _local_client(client: Client) -> Client:
+    """Put the engine's address into the environment, where it overrules each user's own choice of a context."""
+    command = [*client.docker, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
+    address = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
+    if not address.startswith("unix://"):
+        raise CommandError("--all runs Compose as the users of the engine's host. Run it there, with a unix socket.")
+    os.environ["DOCKER_HOST"] = address
+    os.environ.pop("DOCKER_CONTEXT", None)
+    return Client(os.path.abspath(shutil.which(client.docker[0]) or client.docker[0]))
+
+
+def _outside_projects(client: Client) -> list[str]:
+    """Return the running containers that belong neither to a project nor to a swarm's service."""
+    owner_labels = {f"{COMPOSE}config-hash", f"{COMPOSE}oneoff", _SWARM_TASK_LABEL}
+    rows = client.json("GET", "/containers/json")
+    return sorted(row["Names"][0].removeprefix("/") for row in rows if owner_labels.isdisjoint(row["Labels"] or ()))
+
+
+def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) -> Result:
+    """Upgrade a project, unless there is a reason to leave it alone. Raises CommandError and OSError."""
+    rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
+    record = client.json("GET", f"/upgrades/{quote(project, safe='')}/record")["Record"]
+    if record and record["Online"]:
+        return _not_covered(project, "online", "its last upgrade used `--online`")
+    if not any(row["State"] in _RUNNING for row in rows):
+        return _not_covered(project, "stopped", "all its containers are stopped")
+    if record is None or record["Uid"] is None or not is_directory(record["Invocation"]["Folder"]):
+        return _without_record(client, project, rows, is_from_elsewhere=bool(record) and record["Uid"] is None)
+    invocation = record["Invocation"]
+    files = [*invocation["ComposeFiles"], *invocation["OtherFiles"]]
+    if skipped := _about_writable(client, project, invocation["ProjectFolder"], files):
+        return skipped
+    options = _options_of(record)
+    command = _command(invocation["Folder"], options)
+    try:
+        account = account_of(record["Uid"], invocation["Folder"])
+    except CommandError as error:
+        return _skipped(project, "user", f"its user is gone. {error} As its new owner, run `{command}`.")
+    if os.geteuid() not in (0, account.user.pw_uid):
+        raise CommandError(f"Only root can upgrade {project} as {account.user.pw_name}.")
+
+    def attempt() -> Any:
+        repeated = arguments.parser.parse_args(options)
+        repeated.min_age, repeated.dry_run = arguments.min_age, arguments.dry_run
+        try:
+            outcome = repeat(client, repeated, project, invocation)
+        except ChangedProjectError as error:
+            return {"Changed": str(error)}
+        print_outcome(outcome)
+        return outcome
+
+    answer = _run_as(account, attempt)
+    if "Changed" in answer:
+        advice = f"Check its files, and then run `{command}` as {account.user.pw_name}."
+        return _skipped(project, "changed", f"{answer['Changed']} {advice}")
+    return Result(answer["ExitCode"], answer.get("Summary", ""))
+
+
+def _without_record(client: Client, project: str, rows: Sequence[Any], *, is_from_elsewhere: bool) -> Result:
+    """Say how a project gets its record. Labels only word that advice: nothing is run because of them."""
+    deployments = [] if is_from_elsewhere else recorded_deployments(client, rows)
+    if not deployments:
+        return _not_covered(project, "elsewhere", "it is deployed from another host or from a container")
+    used = max(deployments, key=lambda deployment: len(deployment.files))
+    if skipped := _about_writable(client, project, used.folder, [*used.files, *used.env_files]):
+        return skipped
+    options = Namespace(
+        file=used.files,
+        project_name=[project],
+        project_directory=[] if os.path.dirname(used.files[0]) == used.folder else [used.folder],
+        env_file=used.env_files,
+        profile=[],
+    )
+    advice = f"As its owner, run `{_command(used.folder, compose_options(options))}`, with any `--profile` that it has."
+    return _skipped(project, "unrecorded", f"no `docker upgrade` of it is recorded. {advice}")
+
+
+def _about_writable(client: Client, project: str, folder: str, files: Collection[str]) -> Result | None:
+    """Return the result for a project whose containers can change what Compose would read; None if they cannot."""
+    paths = list(dict.fromkeys((folder, *files, *default_paths(folder))))
+    writers = client.post_json(f"/projects/{quote(project, safe='')}/writable", {"Paths": paths})
+    if (path := next(filter(writers.__contains__, paths), None)) is None:
+        return None
+    advice = (
+        "Check that the project's files are as you wrote them. Add `:ro` to that mount, or mount only a folder "
+        "without those files. Then run `docker compose up -d` and `docker upgrade`, with the project's options."
+    )
+    return _skipped(project, "writable", f"its container {writers[path]} can write {path}. {advice}")
+
+
+def _options_of(record: Mapping[str, Any]) -> list[str]:
+    options = list(record["Invocation"]["Options"])
+    if record["NoRollback"]:
+        options.append("--no-rollback")
+    if record["Timeout"]:
+        options += ("--timeout", record["Timeout"])
+    return options
+
+
+def _command(folder: str, options: Sequence[str]) -> str:
+    return f"cd {shlex.quote(folder)} && {shlex.join(['docker', 'upgrade', *options])}"
+
+
+def _run_as(account: Account, work: Callable[[], Any]) -> Any:
+    """Return the JSON value that `work` gives in a child process of this user. Raises CommandError."""
+
+    def run(sender: Connection) -> None:
+        try:
+            account.become()
+            answer = work()
+        except (CommandError, OSError, KeyboardInterrupt) as error:
+            answer = {"Error": str(error) or "`docker upgrade` was interrupted"}
+        sender.send_bytes(json.dumps(answer).encode())  # Not a pickle, which could run code in the parent.
+
+    context = multiprocessing.get_context("fork")
+    receiver, sender = context.Pipe(duplex=False)
+    child = context.Process(target=run, args=(sender,))
+    with receiver:
+        with sender:
+            child.start()
+        try:
+            answer = json.loads(receiver.recv_bytes())
+        except EOFError:
+            answer = {"Error": "The process of its upgrade has ended without a result."}
+        except KeyboardInterrupt:
+            child.terminate()
+            raise
+        finally:
+            child.join()
+    if "Error" in answer:
+        raise CommandError(answer["Error"])
+    return answer
+
+
+def _failed(client: Client, project: str, error: str) -> Result:
+    """Let the engine raise the project's warning, and send its message at once."""
+    say(f"{project}: {error}")
+    try:
+        query = {"failure": error.partition("\n")[0]}
+        return Result(client.json("POST", f"/upgrades/{quote(project, safe='')}/report", query)["ExitCode"])
+    except CommandError:  # The engine is busy with this project.
+        return Result(FAILED, f"{project} was not updated: {error}")
+
+
+def _skipped(project: str, kind: str, reason: str) -> Result:
+    text = f"{project} is skipped, because {reason}"
+    return Result(notice=Notice(f"{kind} {project}", text, project, is_warning=True))
+
+
+def _not_covered(project: str, kind: str, reason: str) -> Result:
+    return Result(notice=Notice(f"{kind} {project}", f"{project} is not covered, because {reason}.", project))

@@ -1,0 +1,139 @@
+"""`docker upgrade --all` repeats each person's command, and brings only new images."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.upgrade.shared_host import ALICE, SharedHost, shared_host
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+PASSWORD = "s3cret-$$-word"
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[SharedHost]:
+    with shared_host(tmp_path, "--upgrade-observation=1") as host:
+        yield host
+
+
+@pytest.mark.parametrize("is_current", [True, False], ids=["current Compose", "Compose of Debian"])
+def test_a_project_is_updated_as_its_user_and_with_its_options(tmp_path: Path, is_current: bool) -> None:
+    with shared_host(tmp_path, is_current=is_current) as host:
+        host.write("alice/photos/first", "photo")
+        optional = {"debug": {"condition": "service_started", "required": False}}
+        app = host.service(volumes=["~/photos:/photos:ro"], env_file="app.env", depends_on=optional)
+        del app["network_mode"]
+        host.write("album/compose.yaml", {"services": {"app": app, "debug": host.service(profiles=["debug"])}})
+        host.write("album/app.env", "GREETING=grüß 🐳")
+        environment = {"PASSWORD": PASSWORD, "WHO": "${USER} ${PWD} ${TIMER_SECRET:-}"}
+        host.write("album/live.yaml", {"services": {"app": {"environment": environment}}})
+        options = ("-f", "compose.yaml", "-f", "live.yaml")
+        host.deploy("album", *options, uid=ALICE)
+        before = host.inspect("album")
+        host.publish("2")
+        assert "A run would update app" in host.night("--dry-run")
+        assert "is too young" in host.night("--min-age", "3d")
+        host.night("--except", "album")
+        assert host.version("album") == "1"
+
+        host.night()
+        after = host.inspect("album")
+        assert host.version("album") == "2"
+        assert (after["Mounts"], set(after["Config"]["Env"])) == (before["Mounts"], set(before["Config"]["Env"]))
+        for label in ("config-hash", "project.config_files", "project.working_dir"):
+            key = f"com.docker.compose.{label}"
+            assert after["Config"]["Labels"][key] == before["Config"]["Labels"][key]
+        assert host.texts()[-1] == "`docker upgrade --all` has news.\nalbum was updated: app (1 to 2)."
+        assert "s3cret" not in host.engine.replay("log", "--json").stdout + host.engine.log.read_text()
+
+        starts, texts = host.starts(), host.texts()
+        host.run("album", "compose", *options, "up", "-d", uid=ALICE)
+        assert "album is up to date" in host.night()
+        assert (host.starts(), host.texts()) == (starts, texts)
+
+        host.passwd.write_text(Path("/etc/passwd").read_text())
+        host.publish("3")
+        assert "its user is gone" in host.night()
+        assert host.starts() == starts
+
+
+def test_updates_go_on_after_down_a_prune_a_rollback_and_a_restart(host: SharedHost) -> None:
+    job = host.service(command="true", restart="no")
+    app = host.service(depends_on={"migrate": {"condition": "service_completed_successfully"}})
+    host.write("wiki/compose.yaml", {"services": {"app": app, "migrate": job, "seed": job}})
+    host.deploy("wiki")
+    host.run("wiki", "compose", "down")
+    host.engine.forget()
+    host.night()
+    host.run("wiki", "compose", "up", "-d")
+    host.engine.cli("wait", "wiki-seed-1")
+    host.engine.cli("container", "prune", "-f")
+    host.engine.restart()
+    starts = host.starts()
+    assert "wiki is up to date" in host.night()
+    assert host.starts() == starts
+    host.publish("2")
+    host.night()
+    assert host.version("wiki") == "2"
+
+    host.run("", "rollback", "--force", "wiki")
+    assert "was rolled back before" in host.night()
+    assert host.version("wiki") == "1"
+    host.run("wiki", "upgrade", "--timeout", "1h", code=1)
+    assert host.engine.json("/upgrades/wiki/record")["Record"]["Timeout"] == "1h0m0s"
+    host.publish("3")
+    host.night()
+    assert (host.version("wiki"), host.warning()) == ("3", "")
+
+
+def test_a_failure_is_sent_at_once_and_the_rest_in_one_summary(host: SharedHost) -> None:
+    for project in ("bad", "good", "halted", "shop", "unknown"):
+        settings = {} if project == "bad" else {"command": "sleep 1000"}
+        host.write(f"{project}/compose.yaml", {"services": {"app": host.service(restart="no", **settings)}})
+        host.run(project, "compose", "up", "-d")
+    for project in ("bad", "good"):
+        host.run(project, "upgrade")
+    host.run("shop", "upgrade", "--online")
+    host.run("unknown", "upgrade", "--dry-run")
+    host.run("unknown", "upgrade", "app")
+    host.run("halted", "compose", "stop")
+    host.engine.cli("run", "-d", "--name", "loner", "--network", "none", host.image)
+    host.publish("2", "exit 1")
+    host.night(code=3)
+    assert [host.version(project) for project in ("bad", "good", "shop", "unknown")] == ["1", "2", "1", "1"]
+    failure, summary = host.texts()
+    assert failure.startswith("The upgrade of bad has failed")
+    for news in ("good was updated", "halted is not covered", "shop is not covered", "loner is not covered"):
+        assert news in summary
+    assert host.warning() == "`docker upgrade --all` skips unknown"
+    for _ in range(2):  # The update of good has moved the tag that bad has too.
+        host.night()
+        assert ["`docker compose up` would deploy" in text for text in host.texts()] == [False, False, True]
+
+    command = summary.partition("As its owner, run `")[2].partition("`")[0]
+    assert command.startswith(f"cd {host.root}/unknown && docker upgrade ")
+    host.run("unknown", *command.split()[4:])
+    host.engine.wait_for(lambda: not host.warning())
+
+
+def test_changed_settings_wait_for_a_person(host: SharedHost) -> None:
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(environment={"PORT": "${PORT}"})}})
+    host.deploy("wiki", PORT="80")
+    host.publish("2")
+    starts = host.starts()
+    assert f"first put them into {host.root}/wiki/.env" in host.night()
+    assert (host.starts(), host.warning()) == (starts, "`docker upgrade --all` skips wiki")
+    host.night("--except", "wiki")
+    host.engine.wait_for(lambda: not host.warning())
+
+    host.write("wiki/.env", "PORT=80")
+    host.run("wiki", "compose", "up", "-d", PORT="81")
+    assert "the containers of app have other settings" in host.night()
+    assert host.version("wiki") == "1"
+    host.run("wiki", "compose", "up", "-d")
+    host.night()
+    assert host.version("wiki") == "2"
+    assert "cannot take --build" in host.night("--build", code=1)
