@@ -20,7 +20,17 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
-from engine.aggregates.values.upgrade import Baseline, Failure, Member, Omission, Outcome, Sighting, TagMove, Version
+from engine.aggregates.values.upgrade import (
+    Baseline,
+    Failure,
+    Member,
+    NewerTags,
+    Omission,
+    Outcome,
+    Sighting,
+    TagMove,
+    Version,
+)
 from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.errors import Reason, Rejected
 
@@ -222,6 +232,7 @@ class NoteImages(UpgradeCommand, frozen=True, kw_only=True):
     tags: Mapping[str, Sighting] | None = None
     images: tuple[ImageID, ...] | None = None
     set_aside: tuple[TagMove, ...] | None = None
+    newer_tags: Mapping[str, NewerTags] | None = None
 
 
 class HoldVersions(UpgradeCommand, frozen=True, kw_only=True):
@@ -336,12 +347,14 @@ class ImagesNoted(Event, frozen=True, kw_only=True):
         tags: The digest that the registry last returned for each tag, by the tag's name in the Compose file.
         images: The images that `docker upgrade` has pulled or replaced so far, and that still exist.
         set_aside: The tags that were put back, and whose new image no registry has, such as a built one.
+        newer_tags: The later versions of each image with a pinned tag, by its name in the Compose file.
     """
 
     NAME: ClassVar[str] = "upgrade.images_noted"
     tags: Mapping[str, Sighting] = {}
     images: tuple[ImageID, ...] = ()
     set_aside: tuple[TagMove, ...] = ()
+    newer_tags: Mapping[str, NewerTags] = {}
 
 
 class VersionsHeld(Event, frozen=True, kw_only=True):
@@ -620,6 +633,7 @@ def _events_of(state: UpgradeState, command: UpgradeCommands) -> tuple[Event, ..
                 tags=state.noted.tags if command.tags is None else command.tags,
                 images=state.noted.images if command.images is None else command.images,
                 set_aside=state.noted.set_aside if command.set_aside is None else command.set_aside,
+                newer_tags=state.noted.newer_tags if command.newer_tags is None else command.newer_tags,
             )
             return () if noted == state.noted else (noted,)
         case HoldVersions():

@@ -145,6 +145,20 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True):
     waiting_since: int
 
 
+class NewerTags(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The later versions that a registry has of an image with a pinned tag, such as `1.2.3`.
+
+    Attributes:
+        service: A service that has the image.
+        listed_at: When the engine last asked for the repository's tags, in ns.
+        tags: The highest tag with the same first number, and the highest of all, as far as they exist.
+    """
+
+    service: str
+    listed_at: int
+    tags: tuple[str, ...] = ()
+
+
 class Omission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A shortcoming that a run of `docker upgrade` reports.
 

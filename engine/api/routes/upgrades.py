@@ -85,7 +85,7 @@ def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
     @routes.get("/upgrades/<name>/record")
     async def record(name: str) -> Response:
         found = runs.records.get(name)
-        return json_response({"Record": found and _record(found)})
+        return json_response({"Record": found and _record(found), "Pinned": runs.about_pins(name)})
 
     @routes.post("/upgrades/<name>/report")
     async def report(name: str) -> Response:

@@ -79,6 +79,9 @@ def upgrade_all(client: Client, arguments: Namespace, repeat: Repeat) -> int:
         if result.notice:
             say(result.notice.text)
             notices.append(result.notice)
+    for project in projects:  # Also those that were left alone, whose notices would otherwise be told again later.
+        texts = (f"In {project}, {sentence}" for sentence in _recorded(client, project)["Pinned"])
+        notices += (Notice(text, text, project) for text in texts)
     if outside := _outside_projects(client):
         say(f"Not covered, because they are in no Compose project: {abridged(outside, _NAMES_MAX)}.")
         text = "The container {} is not covered, because it is in no Compose project."
@@ -112,10 +115,14 @@ def _outside_projects(client: Client) -> list[str]:
     return sorted(row["Names"][0].removeprefix("/") for row in rows if owner_labels.isdisjoint(row["Labels"] or ()))
 
 
+def _recorded(client: Client, project: str) -> Any:
+    return client.json("GET", f"/upgrades/{quote(project, safe='')}/record")
+
+
 def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) -> Result:
     """Upgrade a project, unless there is a reason to leave it alone. Raises CommandError and OSError."""
     rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
-    record = client.json("GET", f"/upgrades/{quote(project, safe='')}/record")["Record"]
+    record = _recorded(client, project)["Record"]
     if record and record["Online"]:
         return _not_covered(project, "online", "its last upgrade used `--online`")
     if not any(row["State"] in _RUNNING for row in rows):

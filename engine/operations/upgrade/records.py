@@ -35,7 +35,7 @@ class UpgradeRecords:
             return
         if request.online or (not request.only and is_complete_but_for_held(outcome)):
             record = UpgradeRecord(
-                uid=_host_user(cause),
+                uid=host_user(cause),
                 invocation=request.invocation,
                 no_rollback=request.no_rollback,
                 is_online=request.online,
@@ -49,7 +49,7 @@ class UpgradeRecords:
         return await self._store.vault.digest(DIGEST_KEY_OWNER, request.model_hash.encode())
 
 
-def _host_user(cause: Cause) -> int | None:
+def host_user(cause: Cause) -> int | None:
     """Return the uid that the kernel has reported for the client; None unless that is a process of the host."""
     actor = parse_actor(cause.actor)
     return None if actor.container_id or actor.is_unidentified or actor.forwarded_for else actor.uid

@@ -29,7 +29,7 @@ from engine.operations.upgrade.planner import Run, UpgradePlanner
 from engine.operations.upgrade.records import UpgradeRecords
 from engine.operations.upgrade.sessions import Session, Sessions, Step
 from engine.operations.upgrade.tags import LocalTags, TagChecks
-from engine.planning.upgrade import messages
+from engine.planning.upgrade import messages, pins
 from engine.planning.upgrade.local_tags import still_aside
 from engine.planning.upgrade.members import projects_in
 from engine.planning.upgrade.tags import Answer
@@ -175,7 +175,7 @@ class UpgradeRuns:
         if plan.changes or request.dry_run:
             run = await self._planner.check(run, cause)
         refusals = run.survey.refusals
-        for note in plan.notes():
+        for note in (*plan.notes(), *self.about_pins(project)):
             await send(note)
         if (plan.changes or request.dry_run) and not refusals:
             for sentence in describe(run.survey.inventory):
@@ -190,7 +190,8 @@ class UpgradeRuns:
             outcome = await self._upgrade(run, lock, send, cause)
             await self._note_images(project, (), cause)
         else:
-            outcome = messages.without_upgrade(run.state, (*refusals, *plan.omissions), troubles)
+            pinned = plan.selected.intersection(pins.pinned_services(request.services))
+            outcome = messages.without_upgrade(run.state, (*refusals, *plan.omissions), troubles, pinned)
             outcome = await self._report_run(run, outcome, cause)
         if outcome.exit_code < ExitCode.ROLLED_BACK and messages.UNREPAIRED not in outcome.reasons:
             await self._remove_old_images(run, send, cause)
@@ -247,6 +248,10 @@ class UpgradeRuns:
                 await send(None)
             await trio.sleep(POLL_S)
         return state.outcome
+
+    def about_pins(self, project: str) -> list[str]:
+        """Return a sentence for each pinned tag of which a later version is known."""
+        return pins.about_newer_tags(self._state(project).noted.newer_tags)
 
     def end_step(self, project: str, token: str, exit_code: int, failed_hook: str) -> None:
         """Accept the client's report that the Compose command of the last `Instruction` has ended with `exit_code`.

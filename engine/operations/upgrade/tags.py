@@ -13,11 +13,11 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.upgrade import NoteImages, UpgradeState, check_unlocked
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import Reference, parse
-from engine.aggregates.values.upgrade import TagMove
+from engine.aggregates.values.upgrade import NewerTags, TagMove
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, PullDeniedError, Rejected
-from engine.planning.upgrade import local_tags
+from engine.planning.upgrade import local_tags, pins
 from engine.planning.upgrade.tags import Answer, NoDigest, answer_of, sightings_after
 from engine.planning.upgrade.wanted import UpgradeRequest
 from engine.reactors.image.policy import PolicyEnforcer
@@ -26,6 +26,8 @@ from engine.reactors.image.registry_queries import RegistryQueries
 
 REQUESTS_MAX = 4
 """How many requests of one check are under way at a time."""
+LISTING_S_MAX = 60
+_TAGS_PER_STEP = 500
 
 
 class Asked(NamedTuple):
@@ -87,8 +89,30 @@ class TagChecks:
         answers = {name: answer_of(results[name], noted.tags.get(name), now_ns) for name in sorted(names)}
         in_file = {name for service in request.services.values() for name in service.images}
         tags = sightings_after(answers, noted.tags, in_file, running_digests)
-        await store.log.execute(NoteImages(project=project, tags=tags), cause=cause)
+        newer = {name: found for name, found in noted.newer_tags.items() if name in in_file}
+        services = {service.image: name for name, service in sorted(request.services.items(), reverse=True)}
+        for name in sorted(filter(pins.has_version, services.keys() & names)):
+            last = newer.get(name)
+            is_due = last is None or now_ns - last.listed_at >= pins.LISTING_INTERVAL_NS
+            if is_due and not answers[name].problem:
+                found = await self._newer_tags(references[name], credentials)
+                known = last.tags if last else ()
+                newer[name] = NewerTags(
+                    service=services[name], listed_at=now_ns, tags=known if found is None else found
+                )
+        await store.log.execute(NoteImages(project=project, tags=tags, newer_tags=newer), cause=cause)
         return Asked(answers, errors)
+
+    async def _newer_tags(self, reference: Reference, credentials: Mapping[str, Credentials]) -> tuple[str, ...] | None:
+        """Return the later versions of a pinned tag; None if the registry's list is refused, too long or too slow."""
+        with trio.move_on_after(LISTING_S_MAX), suppress(DriverError):
+            tags = await self._registries.tags(reference, credentials_for(reference, credentials))
+            newer: tuple[str, ...] = ()
+            for start in range(0, len(tags), _TAGS_PER_STEP):
+                newer = pins.newer_tags(reference.tag, (*newer, *tags[start : start + _TAGS_PER_STEP]))
+                await trio.lowlevel.checkpoint()
+            return newer
+        return None
 
 
 class LocalTags:

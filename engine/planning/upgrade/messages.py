@@ -104,12 +104,16 @@ def without_containers(project: str, other_projects: Collection[str]) -> Outcome
     return Outcome(exit_code=ExitCode.INCOMPLETE, lines=tuple(map(_line, (*facts, f"To do: {advice}"))))
 
 
-def without_upgrade(state: UpgradeState, reasons: Sequence[Omission], troubles: Mapping[str, Baseline]) -> Outcome:
+def without_upgrade(
+    state: UpgradeState, reasons: Sequence[Omission], troubles: Mapping[str, Baseline], pinned: Collection[str] = ()
+) -> Outcome:
     """Return the outcome of a `docker upgrade` that has changed no container.
 
-    Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have.
+    Webhooks send it (`is_news`) only if it has a warning that the previous outcome did not have. `pinned` are
+    the services whose image never gets an update.
     """
-    result = "was not updated" if reasons else "has no update" if troubles else "is up to date"
+    up_to_date = f"is up to date, with pinned images for {listed(pinned)}" if pinned else "is up to date"
+    result = "was not updated" if reasons else "has no update" if troubles else up_to_date
     omissions = (*reasons, *about_troubles(troubles))
     outcome = _outcome(state.project, [f"{state.project} {result}."], [], omissions, state.breakage)
     is_news = any(reason.is_warning and reason.key not in state.outcome.reasons for reason in reasons)

@@ -20,8 +20,9 @@ def host(tmp_path: Path) -> Iterator[SharedHost]:
 
 
 @pytest.mark.parametrize("is_current", [True, False], ids=["current Compose", "Compose of Debian"])
-def test_a_project_is_updated_as_its_user_and_with_its_options(tmp_path: Path, is_current: bool) -> None:
-    with shared_host(tmp_path, is_current=is_current) as host:
+def test_a_project_is_updated_as_its_user_with_its_options_and_logins(tmp_path: Path, is_current: bool) -> None:
+    with shared_host(tmp_path, is_current=is_current, users={"alice": "open sesame"}) as host:
+        host.run("", "login", "-u", "alice", "-p", "open sesame", host.registry.address, uid=ALICE)
         host.write("alice/photos/first", "photo")
         optional = {"debug": {"condition": "service_started", "required": False}}
         app = host.service(volumes=["~/photos:/photos:ro"], env_file="app.env", depends_on=optional)
@@ -137,3 +138,16 @@ def test_changed_settings_wait_for_a_person(host: SharedHost) -> None:
     host.night()
     assert host.version("wiki") == "2"
     assert "cannot take --build" in host.night("--build", code=1)
+
+
+def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: SharedHost, tmp_path: Path) -> None:
+    for tag in ("1.2.3", "1.4.0", "2.0.1", "2.1.0-rc1"):
+        host.publish(tag, tag=tag)
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(image=f"{host.image}:1.2.3")}})
+    host.deploy("wiki")
+    for _ in range(2):
+        assert "wiki is up to date, with pinned images for app." in host.night()
+    news = "In wiki, app is pinned to 1.2.3; 1.4.0 and 2.0.1 exist."
+    assert host.texts() == [f"`docker upgrade --all` has news.\n{news}"]
+    assert (host.version("wiki"), host.warning()) == ("1.2.3", "")
+    assert (tmp_path / "access.log").read_text().count("/tags/list") == 1

@@ -112,12 +112,14 @@ class SharedHost:
 
 
 @contextmanager
-def shared_host(folder: Path, *flags: str, is_current: bool = True) -> Iterator[SharedHost]:
+def shared_host(
+    folder: Path, *flags: str, is_current: bool = True, users: dict[str, str] | None = None
+) -> Iterator[SharedHost]:
     """Run an engine and a registry that has version 1 of the image. `folder` gets the registry's `access.log`."""
     with (
         running_engine("--dependency-timeout=10", *flags) as engine,
         standing_in(engine.name),
-        running_registry(folder / "registry", access_log=folder / "access.log") as registry,
+        running_registry(folder / "registry", users=users, access_log=folder / "access.log") as registry,
     ):
         (compose.install_current_plugin if is_current else compose.install_plugin)(engine)
         install_cli_plugins(engine)
