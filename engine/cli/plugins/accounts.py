@@ -1,16 +1,20 @@
-"""Runs programs as another user of the host, with nothing of this process's environment."""
+"""Runs code as another user of the host, with nothing of this process's environment."""
 
 from __future__ import annotations
 
+import json
+import multiprocessing
 import os
 import pwd
-import subprocess
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 from engine.cli.plugins.client import CommandError
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_ENGINE_VARIABLES = ("DOCKER_HOST",)
 
 
 class Account(NamedTuple):
@@ -19,34 +23,64 @@ class Account(NamedTuple):
     user: pwd.struct_passwd
     folder: str
 
-    def process_options(self) -> dict[str, Any]:
-        """Return the keyword arguments with which `subprocess` starts a program as this user."""
-        user = self.user
-        environment = {"PATH": _PATH, "HOME": user.pw_dir, "USER": user.pw_name, "PWD": self.folder, "LANG": "C.UTF-8"}
-        is_self = user.pw_uid == os.geteuid()
-        # The CLI's folder has logins and plugins, so only its owner gets it.
-        for name in (*_ENGINE_VARIABLES, "DOCKER_CONFIG") if is_self else _ENGINE_VARIABLES:
-            if name in os.environ:
-                environment[name] = os.environ[name]
-        options: dict[str, Any] = {"env": environment, "cwd": self.folder}
-        if not is_self:
-            groups = os.getgrouplist(user.pw_name, user.pw_gid)
-            options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": groups}
-        return options
+    def call(self, work: Callable[[], object], timeout_s: float | None = None) -> Any:
+        """Return the JSON value that `work` gives in a child process of this user.
 
-    def become(self) -> None:
+        Args:
+            work: It may raise CommandError and OSError.
+            timeout_s: After this time, the child is killed together with the programs that it has started.
+        Raises:
+            CommandError: `work` has failed or taken too long, or this process may not become the user.
+        """
+
+        def run(sender: Connection) -> None:
+            try:
+                if timeout_s:
+                    os.setsid()
+                self._become()
+                answer = {"Result": work()}
+            except (CommandError, OSError, KeyboardInterrupt) as error:
+                answer = {"Error": str(error) or "The command was interrupted."}
+            sender.send_bytes(json.dumps(answer).encode())  # Not a pickle, which could run code in the parent.
+
+        context = multiprocessing.get_context("fork")
+        receiver, sender = context.Pipe(duplex=False)
+        child = context.Process(target=run, args=(sender,))
+        with receiver:
+            with sender:
+                child.start()
+            try:
+                if not receiver.poll(timeout_s):
+                    raise CommandError(f"There was no result within {timeout_s:.0f} seconds.")
+                answer = json.loads(receiver.recv_bytes())
+            except EOFError as error:
+                raise CommandError(f"A process of {self.user.pw_name} has ended without a result.") from error
+            except KeyboardInterrupt:
+                child.terminate()
+                raise
+            finally:
+                if timeout_s and child.pid:
+                    with suppress(ProcessLookupError):
+                        os.killpg(child.pid, signal.SIGKILL)
+                child.join()
+        if "Error" in answer:
+            raise CommandError(answer["Error"])
+        return answer["Result"]
+
+    def _become(self) -> None:
         """Give this process the user's ids, folder and environment, for good. Raises OSError."""
-        options = self.process_options()
-        if "user" in options:
-            os.setgroups(options["extra_groups"])
-            os.setgid(options["group"])
-            os.setuid(options["user"])
+        user = self.user
+        inherited = ["DOCKER_HOST"]
+        if user.pw_uid == os.geteuid():
+            inherited.append("DOCKER_CONFIG")  # The CLI's folder has logins and plugins, so only its owner gets it.
+        else:
+            os.setgroups(os.getgrouplist(user.pw_name, user.pw_gid))
+            os.setgid(user.pw_gid)
+            os.setuid(user.pw_uid)
         os.chdir(self.folder)
+        environment = {name: os.environ[name] for name in inherited if name in os.environ}
         os.environ.clear()
-        os.environ.update(options["env"])
-
-    def can_read(self, path: str) -> bool:
-        return not subprocess.run(["test", "-r", path], check=False, **self.process_options()).returncode
+        os.environ.update(environment, PATH=_PATH, HOME=user.pw_dir, USER=user.pw_name, PWD=self.folder, LANG="C.UTF-8")
 
 
 def account_of(uid: int, folder: str) -> Account:

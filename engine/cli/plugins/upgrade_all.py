@@ -6,45 +6,28 @@ nothing reads a project's files, or a user's logins and plugins, with other righ
 
 from __future__ import annotations
 
-import json
-import multiprocessing
 import os
 import shlex
-import shutil
-import subprocess
 from argparse import Namespace
 from collections.abc import Callable, Collection, Mapping, Sequence
-from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from engine.cli.plugins.accounts import Account, account_of
+from engine.cli.plugins.accounts import account_of
+from engine.cli.plugins.all_projects import Notice, local_client, report_run, writer_of_files
 from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import ChangedProjectError, compose_options
-from engine.cli.plugins.compose_files import default_paths
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED
 from engine.cli.plugins.projects import COMPOSE, containers_with, duration_of
 from engine.lib.files import is_directory
-from engine.lib.printable import abridged
 
 _OWN_OPTIONS = ("all", "except", "min_age", "dry_run", "run", "parser")
 _RUNNING = ("running", "restarting", "paused")
-_NAMES_MAX = 10
-_SWARM_TASK_LABEL = "com.docker.swarm.task.id"
 
 Repeat = Callable[[Client, Namespace, str, Mapping[str, Any]], Any]
 """Runs the upgrade of a project with these arguments and this recorded invocation, and returns its outcome."""
-
-
-class Notice(NamedTuple):
-    """Something that webhooks get when its key first appears. A warning also lasts until it is gone."""
-
-    key: str
-    text: str
-    project: str = ""
-    is_warning: bool = False
 
 
 class Result(NamedTuple):
@@ -63,7 +46,7 @@ def upgrade_all(client: Client, arguments: Namespace, repeat: Repeat) -> int:
     duration_of("--min-age", arguments.min_age)
     projects = client.json("GET", "/projects")
     excepted = getattr(arguments, "except")
-    client = _local_client(client)
+    client = local_client(client)
     for name in sorted(set(excepted).difference(projects)):
         say(f"--except names {name}, but there is no such project.")
     results: list[Result] = []
@@ -82,37 +65,8 @@ def upgrade_all(client: Client, arguments: Namespace, repeat: Repeat) -> int:
     for project in projects:  # Also those that were left alone, whose notices would otherwise be told again later.
         texts = (f"In {project}, {sentence}" for sentence in _recorded(client, project)["Pinned"])
         notices += (Notice(text, text, project) for text in texts)
-    if outside := _outside_projects(client):
-        say(f"Not covered, because they are in no Compose project: {abridged(outside, _NAMES_MAX)}.")
-        text = "The container {} is not covered, because it is in no Compose project."
-        notices += (Notice(f"outside {name}", text.format(name)) for name in outside)
-    report = {
-        "Results": [result.summary for result in results if result.summary],
-        "Notices": [
-            {"Key": notice.key, "Text": notice.text, "Project": notice.project, "IsWarning": notice.is_warning}
-            for notice in notices
-        ],
-    }
-    client.post_json("/timers/upgrade/report", report)
+    report_run(client, "upgrade", [result.summary for result in results if result.summary], notices)
     return max((result.exit_code for result in results), default=0)
-
-
-def _local_client(client: Client) -> Client:
-    """Put the engine's address into the environment, where it overrules each user's own choice of a context."""
-    command = [*client.docker, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
-    address = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
-    if not address.startswith("unix://"):
-        raise CommandError("--all runs Compose as the users of the engine's host. Run it there, with a unix socket.")
-    os.environ["DOCKER_HOST"] = address
-    os.environ.pop("DOCKER_CONTEXT", None)
-    return Client(os.path.abspath(shutil.which(client.docker[0]) or client.docker[0]))
-
-
-def _outside_projects(client: Client) -> list[str]:
-    """Return the running containers that belong neither to a project nor to a swarm's service."""
-    owner_labels = {f"{COMPOSE}config-hash", f"{COMPOSE}oneoff", _SWARM_TASK_LABEL}
-    rows = client.json("GET", "/containers/json")
-    return sorted(row["Names"][0].removeprefix("/") for row in rows if owner_labels.isdisjoint(row["Labels"] or ()))
 
 
 def _recorded(client: Client, project: str) -> Any:
@@ -152,7 +106,7 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
         print_outcome(outcome)
         return outcome
 
-    answer = _run_as(account, attempt)
+    answer = account.call(attempt)
     if "Changed" in answer:
         advice = f"Check its files, and then run `{command}` as {account.user.pw_name}."
         return _skipped(project, "changed", f"{answer['Changed']} {advice}")
@@ -180,15 +134,13 @@ def _without_record(client: Client, project: str, rows: Sequence[Any], *, is_fro
 
 def _about_writable(client: Client, project: str, folder: str, files: Collection[str]) -> Result | None:
     """Return the result for a project whose containers can change what Compose would read; None if they cannot."""
-    paths = list(dict.fromkeys((folder, *files, *default_paths(folder))))
-    writers = client.post_json(f"/projects/{quote(project, safe='')}/writable", {"Paths": paths})
-    if (path := next(filter(writers.__contains__, paths), None)) is None:
+    if not (writer := writer_of_files(client, project, folder, files)):
         return None
     advice = (
         "Check that the project's files are as you wrote them. Add `:ro` to that mount, or mount only a folder "
         "without those files. Then run `docker compose up -d` and `docker upgrade`, with the project's options."
     )
-    return _skipped(project, "writable", f"its container {writers[path]} can write {path}. {advice}")
+    return _skipped(project, "writable", f"{writer}. {advice}")
 
 
 def _options_of(record: Mapping[str, Any]) -> list[str]:
@@ -202,37 +154,6 @@ def _options_of(record: Mapping[str, Any]) -> list[str]:
 
 def _command(folder: str, options: Sequence[str]) -> str:
     return f"cd {shlex.quote(folder)} && {shlex.join(['docker', 'upgrade', *options])}"
-
-
-def _run_as(account: Account, work: Callable[[], Any]) -> Any:
-    """Return the JSON value that `work` gives in a child process of this user. Raises CommandError."""
-
-    def run(sender: Connection) -> None:
-        try:
-            account.become()
-            answer = work()
-        except (CommandError, OSError, KeyboardInterrupt) as error:
-            answer = {"Error": str(error) or "`docker upgrade` was interrupted"}
-        sender.send_bytes(json.dumps(answer).encode())  # Not a pickle, which could run code in the parent.
-
-    context = multiprocessing.get_context("fork")
-    receiver, sender = context.Pipe(duplex=False)
-    child = context.Process(target=run, args=(sender,))
-    with receiver:
-        with sender:
-            child.start()
-        try:
-            answer = json.loads(receiver.recv_bytes())
-        except EOFError:
-            answer = {"Error": "The process of its upgrade has ended without a result."}
-        except KeyboardInterrupt:
-            child.terminate()
-            raise
-        finally:
-            child.join()
-    if "Error" in answer:
-        raise CommandError(answer["Error"])
-    return answer
 
 
 def _failed(client: Client, project: str, error: str) -> Result:
