@@ -15,6 +15,12 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event
 from engine.lib.errors import Reason, Rejected
 
+ALL_PROJECTS = "--all"
+"""The key of the stream of `docker backup --all` itself, whose backup is that of the engine's configuration.
+
+Each run of it takes every project, and records a failure for those that it cannot save. So to watch this stream is to
+watch all projects, including new ones.
+"""
 MountPoints = Mapping[str, tuple[str, ...]]
 """The host's mount points at, above or below each saved folder, such as `{"/mnt/disk/photos": ("/mnt/disk",)}`."""
 
@@ -143,6 +149,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         backup_id: The id of the last backup that has succeeded.
         undecided: What that backup lacks; see `BackupSucceeded`.
         failure: Why the last backup has failed, or "".
+        restored_key: The `Restore.key` of the last restore that has finished, or "".
     """
 
     project: str
@@ -155,6 +162,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     failed_at: int = 0
     failure: str = ""
     restore: Restore | None = None
+    restored_key: str = ""
 
     def is_overdue(self, now_ns: int) -> bool:
         return self.every_ns > 0 and now_ns - (self.succeeded_at or self.watched_since) > 2 * self.every_ns
@@ -176,7 +184,7 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
         case RestoreProgressed():
             return replace(state, restore=event.restore)
         case RestoreEnded():
-            return replace(state, restore=None)
+            return replace(state, restore=None, restored_key=state.restore.key if state.restore else "")
         case BackupsReset():
             return initial(state.project)
         case _:

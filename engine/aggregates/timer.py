@@ -72,13 +72,6 @@ class ReportTimerRun(TimerCommand, frozen=True, kw_only=True):
     notices: tuple[Notice, ...] = ()
 
 
-class WatchAllProjects(TimerCommand, frozen=True, kw_only=True):
-    """Expect a run every `every_ns` nanoseconds, or none if that is 0."""
-
-    at: int
-    every_ns: int
-
-
 class RecordUpgrade(TimerCommand, frozen=True, kw_only=True):
     project: str
     record: UpgradeRecord
@@ -104,25 +97,15 @@ class TimerRunReported(Event, frozen=True, kw_only=True):
     notices: tuple[Notice, ...] = ()
 
 
-class AllProjectsWatched(Event, frozen=True, kw_only=True):
-    """The engine now expects every project, also a new one, to get a run every `every_ns` nanoseconds; 0 ends that."""
-
-    NAME: ClassVar[str] = "timer.watched"
-    at: int
-    every_ns: int
-
-
-TimerEvent = TimerRunReported | AllProjectsWatched | UpgradeRecorded
-TimerCommands = ReportTimerRun | WatchAllProjects | RecordUpgrade
+TimerEvent = TimerRunReported | UpgradeRecorded
+TimerCommands = ReportTimerRun | RecordUpgrade
 
 
 class TimerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the last run of one command for all projects has left. Times are in ns."""
+    """What the last run of one command for all projects has left."""
 
     timer: str
     notices: tuple[Notice, ...] = ()
-    every_ns: int = 0
-    watched_since: int = 0
     records: Mapping[str, UpgradeRecord] = {}
 
 
@@ -130,8 +113,6 @@ def evolve(state: TimerState, event: TimerEvent) -> TimerState:
     match event:
         case TimerRunReported():
             return replace(state, notices=event.notices)
-        case AllProjectsWatched():
-            return replace(state, every_ns=event.every_ns, watched_since=event.at)
         case UpgradeRecorded():
             notices = _without_warnings(state, event.project)
             return replace(state, notices=notices, records={**state.records, event.project: event.record})
@@ -151,9 +132,6 @@ def decide(state: TimerState, command: TimerCommands) -> tuple[Event, ...]:
             lines = (f"`docker {state.timer} --all` has news.", *news) if news else ()
             has_changed = lines or command.notices != state.notices
             return (TimerRunReported(lines=lines, notices=command.notices),) if has_changed else ()
-        case WatchAllProjects():
-            is_new = command.every_ns != state.every_ns
-            return (AllProjectsWatched(at=command.at, every_ns=command.every_ns),) if is_new else ()
         case RecordUpgrade(project=project, record=record):
             is_known = state.records.get(project) == record and _without_warnings(state, project) == state.notices
             return () if is_known else (UpgradeRecorded(project=project, record=record),)

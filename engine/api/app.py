@@ -90,7 +90,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         networks.blueprint(backends.networks, backends.connections, store.views),
         volumes.blueprint(backends.volumes, backends.swarm, config.data_root),
         snapshots.blueprint(store, backends.snapshots, backends.backups.projects, backends.retention),
-        backups.blueprint(store, backends.backups),
+        backups.blueprint(store, backends.backups, config.config_file),
         projects.blueprint(store, backends.backups.projects.surveyor),
         imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),

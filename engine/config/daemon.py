@@ -134,6 +134,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     docs/reference/config.md describes every option. Only values with a special form are listed here.
 
     Attributes:
+        config_file: The path of daemon.json, which may be missing. It is not an option of that file.
         hosts: `unix://path`, `tcp://host:port` or `fd://`.
         group: The group of unix sockets, by name or number.
         min_api_version: The oldest API version that is served, such as `1.44`.
@@ -158,6 +159,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
         history_bytes_max: The size limit of the archive; 0 for none.
     """
 
+    config_file: str = DEFAULT_CONFIG_FILE
     hosts: tuple[str, ...] = (DEFAULT_HOST,)
     data_root: str = "/var/lib/ishmael"
     exec_root: str = "/var/run/ishmael"

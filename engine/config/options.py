@@ -120,7 +120,7 @@ def load(arguments: argparse.Namespace) -> DaemonConfig:
 def with_text(arguments: argparse.Namespace, text: str) -> DaemonConfig:
     """Like `load`, with this text in place of the file."""
     try:
-        return merge(_flags(arguments), text)
+        return msgspec.structs.replace(merge(_flags(arguments), text), config_file=str(_path(arguments).absolute()))
     except ConfigError as error:
         if text:
             path = _path(arguments)

@@ -289,8 +289,6 @@ def _own_sentence(event: Event) -> str:
             return " ".join(event.lines) or f"has {len(event.notices)} notices left"
         case timer.UpgradeRecorded():
             return f"recorded how {event.project} is upgraded, in {event.record.invocation.folder}"
-        case timer.AllProjectsWatched():
-            return f"is due every {format_duration(event.every_ns)}" if event.every_ns else "is no longer watched"
         case backup.BackupsWatched():
             return f"a backup is due every {format_duration(event.every_ns)}"
         case backup.BackupSucceeded():

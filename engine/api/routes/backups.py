@@ -7,7 +7,7 @@ import os
 import msgspec
 from quart import Blueprint, Response
 
-from engine.aggregates.backup import BeginRestore, EndRestore, ResetBackups, Restore
+from engine.aggregates.backup import ALL_PROJECTS, BeginRestore, EndRestore, ResetBackups, Restore
 from engine.aggregates.catalog import BACKUP
 from engine.aggregates.values.container.compose import check_project_name
 from engine.api.http.json_bodies import decode_body
@@ -28,12 +28,13 @@ class _RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     paths: list[str] = []
 
 
-def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
+def blueprint(store: StateStore, runs: BackupRuns, config_file: str) -> Blueprint:
     routes = Blueprint("backups", __name__)
 
     @routes.get("/backups")
     async def describe_engine() -> Response:
-        return json_response({"Pid": os.getpid()})
+        failed = sorted(state.project for state in store.views.backups if state.failure)
+        return json_response({"Pid": os.getpid(), "ConfigFile": config_file, "Failed": failed})
 
     @routes.post("/backups/<name>/plan")
     async def plan(name: str) -> Response:
@@ -53,7 +54,8 @@ def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
 
     @routes.post("/backups/<name>/report")
     async def report(name: str) -> Response:
-        check_project_name(name)
+        if name != ALL_PROJECTS:
+            check_project_name(name)
         await runs.report(name, await decode_body(request, BackupReport), cause_of(request))
         return empty()
 
@@ -61,8 +63,9 @@ def blueprint(store: StateStore, runs: BackupRuns) -> Blueprint:
     async def check(name: str) -> Response:
         body = await decode_body(request, _RestoreBody)
         await runs.wait_for_restores(list(map(normalized, body.paths)))
-        restore = store.log.state(BACKUP, name).restore or Restore(key="")
-        return json_response({"Key": restore.key, "Folders": restore.folders})
+        state = store.log.state(BACKUP, name)
+        restore = state.restore or Restore(key="")
+        return json_response({"Key": restore.key, "Folders": restore.folders, "RestoredKey": state.restored_key})
 
     @routes.post("/backups/<name>/restore")
     async def begin_restore(name: str) -> Response:

@@ -6,6 +6,7 @@ import json
 import multiprocessing
 import os
 import pwd
+import resource
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,6 +15,8 @@ from typing import Any, NamedTuple
 
 from engine.cli.plugins.client import CommandError
 
+LIMIT_S = 120
+LIMIT_BYTES = 2 << 30
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -23,20 +26,22 @@ class Account(NamedTuple):
     user: pwd.struct_passwd
     folder: str
 
-    def call(self, work: Callable[[], object], timeout_s: float | None = None) -> Any:
+    def call(self, work: Callable[[], object], *, is_limited: bool = False) -> Any:
         """Return the JSON value that `work` gives in a child process of this user.
 
         Args:
             work: It may raise CommandError and OSError.
-            timeout_s: After this time, the child is killed together with the programs that it has started.
+            is_limited: The child and its programs are killed after LIMIT_S, and each gets LIMIT_BYTES of memory. A file
+                that they read may have become a pipe, or a link to `/dev/zero`.
         Raises:
             CommandError: `work` has failed or taken too long, or this process may not become the user.
         """
 
         def run(sender: Connection) -> None:
             try:
-                if timeout_s:
+                if is_limited:
                     os.setsid()
+                    resource.setrlimit(resource.RLIMIT_DATA, (LIMIT_BYTES, LIMIT_BYTES))
                 self._become()
                 answer = {"Result": work()}
             except (CommandError, OSError, KeyboardInterrupt) as error:
@@ -50,8 +55,8 @@ class Account(NamedTuple):
             with sender:
                 child.start()
             try:
-                if not receiver.poll(timeout_s):
-                    raise CommandError(f"There was no result within {timeout_s:.0f} seconds.")
+                if not receiver.poll(LIMIT_S if is_limited else None):
+                    raise CommandError(f"There was no result within {LIMIT_S} seconds.")
                 answer = json.loads(receiver.recv_bytes())
             except EOFError as error:
                 raise CommandError(f"A process of {self.user.pw_name} has ended without a result.") from error
@@ -59,7 +64,7 @@ class Account(NamedTuple):
                 child.terminate()
                 raise
             finally:
-                if timeout_s and child.pid:
+                if is_limited and child.pid:
                     with suppress(ProcessLookupError):
                         os.killpg(child.pid, signal.SIGKILL)
                 child.join()

@@ -14,7 +14,7 @@ from pathlib import Path
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose, compose_options
-from engine.cli.plugins.projects import COMPOSE, absolute, containers_with
+from engine.cli.plugins.projects import COMPOSE, absolute, service_containers
 from engine.lib.files import is_file
 
 _FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
@@ -25,7 +25,7 @@ def check_same_files(client: Client, compose: Compose, arguments: Namespace, pro
     """Raise CommandError if a run without `-f` does not read an existing file of the project's newest container."""
     if arguments.file:
         return
-    rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
+    rows = service_containers(client, project)
     labels = max(rows, key=lambda row: row["Created"])["Labels"] if rows else {}
     files = _existing(labels.get(f"{COMPOSE}project.config_files", "").split(","))
     env_files = _existing(labels.get(f"{COMPOSE}project.environment_file", "").split(","))

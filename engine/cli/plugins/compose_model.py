@@ -115,6 +115,12 @@ def external_names(model: Mapping[str, Any], kind: str) -> list[str]:
     return [_unescaped(settings["name"]) for settings in model.get(kind, {}).values() if settings.get("external")]
 
 
+def used_images(model: Mapping[str, Any]) -> set[str]:
+    """Return the names of the images that the services run, mount, or need for their hooks."""
+    found = services(model, {}).values()
+    return {name for service in found for name in (service["Image"], *service["MountedImages"], *service["HookImages"])}
+
+
 def _built_images(model: Mapping[str, Any]) -> set[str]:
     return {_short(image_of(model, name)) for name, service in model["services"].items() if "build" in service}
 

@@ -21,10 +21,14 @@ def containers_with(client: Client, *labels: str) -> list[Any]:
     return list(client.json("GET", "/containers/json", {"all": True, "filters": json.dumps({"label": labels})}))
 
 
-def first_containers(client: Client, project: str) -> dict[str, str]:
-    """Return the id of each service's first container."""
-    rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
-    rows.sort(key=lambda row: row["Names"], reverse=True)
+def service_containers(client: Client, project: str) -> list[Any]:
+    """Return the rows of a project's containers, without those of `compose run`."""
+    return containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
+
+
+def first_containers(rows: Sequence[Any]) -> dict[str, str]:
+    """Return the id of each service's first container. `rows` is from `service_containers`."""
+    rows = sorted(rows, key=lambda row: row["Names"], reverse=True)
     return {row["Labels"].get(f"{COMPOSE}service", ""): row["Id"] for row in rows}
 
 

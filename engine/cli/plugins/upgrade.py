@@ -25,7 +25,7 @@ from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Com
 from engine.cli.plugins.compose_files import check_same_files, invocation_of
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder
+from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder, service_containers
 from engine.cli.plugins.upgrade_all import upgrade_all
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
@@ -112,7 +112,9 @@ class _Run:
             raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
         if arguments.pull not in ("", "missing"):
             raise CommandError(f"--pull has only the value `missing`: {arguments.pull}")
-        overrides = compose_model.namespace_overrides(model, first_containers(self._client, self.name))
+        overrides = compose_model.namespace_overrides(
+            model, first_containers(service_containers(self._client, self.name))
+        )
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
         if arguments.pull == "missing":
             for service in wanted.values():

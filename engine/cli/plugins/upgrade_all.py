@@ -20,7 +20,7 @@ from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import ChangedProjectError, compose_options
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED
-from engine.cli.plugins.projects import COMPOSE, containers_with, duration_of
+from engine.cli.plugins.projects import duration_of, service_containers
 from engine.lib.files import is_directory
 
 _OWN_OPTIONS = ("all", "except", "min_age", "dry_run", "run", "parser")
@@ -75,7 +75,7 @@ def _recorded(client: Client, project: str) -> Any:
 
 def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) -> Result:
     """Upgrade a project, unless there is a reason to leave it alone. Raises CommandError and OSError."""
-    rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
+    rows = service_containers(client, project)
     record = _recorded(client, project)["Record"]
     if record and record["Online"]:
         return _not_covered(project, "online", "its last upgrade used `--online`")

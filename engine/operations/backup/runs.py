@@ -55,6 +55,7 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         files: The absolute paths of the Compose files.
         env_files: The absolute paths of the files with variables.
         excluded: The values of `--exclude`, as `SurveyRequest` takes them.
+        is_for_all: The run is a part of `docker backup --all`, so `excluded` may be about other projects.
         every: The interval at which backups are due, in ns; 0 keeps the interval that was set before.
     """
 
@@ -63,11 +64,20 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     files: tuple[str, ...] = ()
     env_files: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
+    is_for_all: bool = False
     every: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
 
     def survey_of(self, project: str) -> SurveyRequest:
-        own_files = (*self.files, *self.env_files)
-        return SurveyRequest(project, Purpose.BACKUP, self.services, self.files, self.folder, self.excluded, own_files)
+        return SurveyRequest(
+            project=project,
+            purpose=Purpose.BACKUP,
+            services=self.services,
+            compose_files=self.files,
+            folder=self.folder,
+            excluded=() if self.is_for_all else self.excluded,
+            own_files=(*self.files, *self.env_files),
+            excluded_if_present=self.excluded if self.is_for_all else (),
+        )
 
 
 class BackupPlan(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -58,6 +58,7 @@ class SurveyRequest(NamedTuple):
         folder: The project's folder, if it is to be saved.
         own_files: The Compose files and env files, if they are to be saved.
         excluded: The values of `--exclude`: sources, paths of containers that a label leaves out, or paths in a copy.
+        excluded_if_present: Volumes and real paths that are excluded if they are sources, or lie in a copy.
     """
 
     project: str
@@ -67,6 +68,7 @@ class SurveyRequest(NamedTuple):
     folder: str = ""
     excluded: Sequence[str] = ()
     own_files: Sequence[str] = ()
+    excluded_if_present: Sequence[str] = ()
 
 
 class Survey(NamedTuple):
@@ -153,6 +155,10 @@ class ProjectSurveyor:
         facts = facts._replace(obstacles=finder.errors)
         inventory = classify(facts)
         _check_exclusions(inventory)
+        if present := [source for source in request.excluded_if_present if _can_exclude(inventory, source)]:
+            excluded = [source if source in finder.sources else await finder.add_path(source) for source in present]
+            facts = facts._replace(excluded=[*facts.excluded, *excluded])
+            inventory = classify(facts)
         return Survey(request, containers, facts, inventory)
 
     async def check(self, survey: Survey) -> Survey:
@@ -413,6 +419,11 @@ def _trees(inventory: Inventory) -> list[Entry]:
 def _is_included(entry: Entry, inventory: Inventory) -> bool:
     """Return whether the user has asked for an entry whatever its size. An export has all volumes."""
     return entry.has_label(Label.INCLUDE) or (inventory.purpose is Purpose.EXPORT and entry.kind is Kind.VOLUME)
+
+
+def _can_exclude(inventory: Inventory, source: str) -> bool:
+    parent = inventory.parent_of(source)
+    return source in inventory.entries or (parent is not None and parent.method is Method.COPY)
 
 
 def _check_exclusions(inventory: Inventory) -> None:

@@ -8,7 +8,16 @@ import pytest
 
 from engine.cli.plugins.backup.index import Deployment, Index, SavedVolume
 from engine.cli.plugins.backup.paths import exclusions
-from engine.cli.plugins.backup.plan import Choices, Found, Layout, RestorePlan, lay_out, plan_restore
+from engine.cli.plugins.backup.plan import (
+    Choices,
+    Found,
+    Layout,
+    RestorePlan,
+    check_choices,
+    lay_out,
+    plan_restore,
+    share_out,
+)
 from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Kind, Label, Mount, Purpose
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify
@@ -93,7 +102,60 @@ def test_what_lies_in_a_folder_moves_with_it() -> None:
 @pytest.mark.parametrize("folders", [{"/unknown": ""}, {"/films": "/srv/shop/db"}])
 def test_an_unknown_source_and_two_sources_in_one_place_are_errors(folders: dict[str, str]) -> None:
     with pytest.raises(CommandError):
+        check_choices([INDEX], Choices(folders))
         layout_of(Choices(folders))
+
+
+def shared_out(**projects: Mapping[str, SourceFacts]) -> dict[str, tuple[list[str], list[str]]]:
+    """Return what each project's backup restores, and what it skips. The oldest backup is the first."""
+    inventories = {name: classify(ProjectFacts(name, Purpose.BACKUP, (), found)) for name, found in projects.items()}
+    layouts = {
+        name: lay_out(Index(inventory=inventory, deployment=None), "1", Choices(), str)
+        for name, inventory in inventories.items()
+    }
+    free = {source: Found.FREE for sources in projects.values() for source in sources}
+    plans = {name: plan_restore(layout, Choices(), free) for name, layout in share_out(layouts).items()}
+    return {
+        name: (
+            [place.saved_path for place in plan.restored],
+            [*(place.saved_path for place in plan.supplied), *(shared.saved_path for shared in plan.passed_over)],
+        )
+        for name, plan in plans.items()
+    }
+
+
+WRITTEN, READ = mounted(Kind.FOLDER, is_writable=True), mounted(Kind.FOLDER, is_writable=False)
+LEFT_OUT = mounted(Kind.FOLDER, is_writable=True, label=Label.LEAVE_OUT)
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "winner"),
+    [(WRITTEN, LEFT_OUT, "older"), (LEFT_OUT, READ, "older"), (READ, READ, "newer"), (WRITTEN, WRITTEN, "newer")],
+)
+def test_a_folder_of_two_projects_comes_from_one_backup(older: SourceFacts, newer: SourceFacts, winner: str) -> None:
+    results = shared_out(older={"/data": older}, newer={"/data": newer})
+    assert results == {name: (["/data"], []) if name == winner else ([], ["/data"]) for name in results}
+
+
+def test_a_path_comes_from_the_innermost_place() -> None:
+    results = shared_out(
+        inner={"/pool/a": LEFT_OUT}, outer={"/pool": WRITTEN, "/pool/a/b": READ}, deep={"/pool/a/c": WRITTEN}
+    )
+    assert results == {
+        "inner": (["/pool/a"], ["/pool/a/c"]),
+        "outer": (["/pool"], ["/pool/a"]),
+        "deep": (["/pool/a/c"], []),
+    }
+
+
+def test_a_file_that_another_project_only_reads_comes_from_the_snapshot_of_its_database() -> None:
+    results = shared_out(shop={"/db": WRITTEN}, report={"/db/rows": mounted(Kind.FILE, is_writable=False)})
+    assert results == {"shop": (["/db"], []), "report": ([], ["/db/rows"])}
+
+
+def test_an_option_for_another_project_does_not_make_a_repeated_restore_a_new_one() -> None:
+    keys = [layout_of(Choices(folders)).key for folders in ({}, {"/elsewhere": ""}, {"/films": ""})]
+    assert keys[0] == keys[1] != keys[2]
 
 
 def test_patterns_open_the_way_to_a_wanted_path_inside_a_skipped_one() -> None:

@@ -143,7 +143,7 @@ def test_runtimes_of_flag_and_file_are_merged() -> None:
 
 def test_every_field_has_exactly_one_option() -> None:
     fields = [option.field for option in OPTIONS if option.implemented]
-    assert sorted(fields) == sorted(DaemonConfig.__struct_fields__)
+    assert sorted([*fields, "config_file"]) == sorted(DaemonConfig.__struct_fields__)
     assert len({option.key for option in OPTIONS}) == len(OPTIONS)
 
 

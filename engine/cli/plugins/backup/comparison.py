@@ -80,9 +80,8 @@ def mismatches(
             entry.source if entry.kind is Kind.VOLUME else moved(entry.source, tree.source, destinations[tree.source])
         )
         # An orphan, or a stopped service of an inactive profile, was not meant to start.
-        for service, path in sorted(
-            {(mount.service, mount.path) for mount in entry.mounts if mount.service in inventory.services}
-        ):
+        wanted = (mount for mount in entry.mounts if mount.service in inventory.services or not inventory.services)
+        for service, path in sorted({(mount.service, mount.path) for mount in wanted}):
             mounts = {}
             if service in services:
                 mounts = services[service]["Mounts"] | compose_model.secret_mounts(model, service)

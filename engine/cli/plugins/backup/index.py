@@ -62,12 +62,14 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         files: The Compose files that `-f` must name; none if Compose finds them by itself.
         env_files: The files that `--env-file` must name.
+        owner_variables: `HOME` and `USER` of the Compose file's owner, if `docker backup --all` has found them.
     """
 
     folder: str
     files: list[str] = []
     env_files: list[str] = []
     profiles: list[str] = []
+    owner_variables: dict[str, str] = {}
 
     def options(self, project: str = "") -> list[str]:
         """Return the options for a Compose that runs in `folder`. They name the project unless that is ""."""
@@ -98,7 +100,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         networks: The body of the request that creates each external network.
         external_volumes: The body of the request for each external volume without saved files.
         fixed_subnets: The external networks that cannot be given another subnet.
-        differences: Sentences about the containers that did not match the Compose files.
+        differences: Sentences about the containers that did not match the Compose files, or could write them.
         unsaved: What the project needs and the backup lacks, each with the reason.
     """
 

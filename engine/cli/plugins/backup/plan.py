@@ -10,6 +10,8 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from engine.cli.plugins.backup.index import Deployment, Index, saved_links, saved_trees
 from engine.cli.plugins.backup.paths import innermost, moved
 from engine.cli.plugins.client import CommandError
@@ -72,6 +74,8 @@ class Layout(NamedTuple):
         links: The target of each symbolic link that leads to a place, by the link's path.
         deployment: How to call Compose here; None if the backup has no Compose files.
         key: Stands for the backup and these destinations, so that the engine can tell a repeated restore.
+        suppliers: The destinations among `places` and `shared` that come from the backup of another project, each with
+            the name of that project.
     """
 
     places: Sequence[Place]
@@ -80,33 +84,44 @@ class Layout(NamedTuple):
     links: Mapping[str, str]
     deployment: Deployment | None
     key: str
+    suppliers: Mapping[str, str] = {}
 
 
 class RestorePlan(NamedTuple):
     """What a restore does.
 
     Attributes:
+        supplied: The places that come from the backup of another project.
         kept: The places that stay as they are, each with the reason.
         passed_over: The paths of other projects that stay as they are.
         refusals: Why the restore must not begin, each with its remedy.
     """
 
     restored: Sequence[Place]
+    supplied: Sequence[Place]
     kept: Sequence[tuple[Place, str]]
     passed_over: Sequence[SharedPath]
     refusals: Sequence[str]
+
+
+def check_choices(indexes: Sequence[Index], choices: Choices) -> None:
+    """Raise CommandError if `--folder` names what none of the backups has."""
+    sources = list(dict.fromkeys(source for index in indexes for source in _sources(index)))
+    if unknown := sorted(choices.folders.keys() - set(sources)):
+        raise CommandError(f"The backup has no {unknown[0]}. It has: {', '.join(sources)}.")
+
+
+def _sources(index: Index) -> list[str]:
+    return [*(tree.source for tree in saved_trees(index.inventory)), *index.external_volumes]
 
 
 def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[[str], str]) -> Layout:
     """Return the destinations. What lies in a folder moves with it. `real_path` resolves the links of this host.
 
     Raises:
-        CommandError: A choice names nothing in the backup, or two places would be the same.
+        CommandError: `--to` has no folder to move, or two places would be the same.
     """
     trees = saved_trees(index.inventory)
-    sources = [*(tree.source for tree in trees), *index.external_volumes]
-    if unknown := sorted(choices.folders.keys() - set(sources)):
-        raise CommandError(f"The backup has no {unknown[0]}. It has: {', '.join(sources)}.")
     moves = {old: new for old, new in choices.folders.items() if new}
     if choices.to:
         if index.deployment is None:
@@ -127,13 +142,14 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     if len({place.destination for place in places}) < len(places):
         raise CommandError("Two parts of the backup would go to the same place.")
     links = {relocated(path): relocated(target) for path, target in saved_links(index.inventory)}
-    deployment = index.deployment and Deployment(
+    deployment = index.deployment and replace(
+        index.deployment,
         folder=relocated(index.deployment.folder),
         files=list(map(relocated, index.deployment.files)),
         env_files=list(map(relocated, index.deployment.env_files)),
-        profiles=index.deployment.profiles,
     )
-    described = [backup_id, [place.destination for place in places], sorted(choices.folders.items())]
+    kept = [source for source in _sources(index) if choices.folders.get(source) == ""]
+    described = [backup_id, [place.destination for place in places], kept]
     key = hashlib.sha256(json.dumps(described).encode()).hexdigest()
     holes = (entry.source for entry in index.inventory if entry.method is Method.NONE and entry.kind is not Kind.VOLUME)
     return Layout(
@@ -146,15 +162,54 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     )
 
 
+def share_out(layouts: Mapping[str, Layout]) -> dict[str, Layout]:
+    """Choose the one backup from which each path comes, for projects that are restored together.
+
+    It is that of the project with the innermost place for the path. Among equal places, a snapshot goes before a copy,
+    a writer before a reader, and then the newer backup. What a project only reads in another's snapshot comes from that
+    snapshot, so that the files of a database are all from one moment.
+
+    Args:
+        layouts: The layout of each project, with the oldest backup first.
+    Returns:
+        The same layouts with their `suppliers`.
+    """
+    candidates = [(project, place) for project, layout in layouts.items() for place in layout.places]
+    candidates.sort(key=lambda pair: (pair[1].entry.method is Method.SNAPSHOT, pair[1].entry.is_writable))
+    chosen = {place.destination: (project, place) for project, place in candidates}
+    for destination, (_, place) in sorted(chosen.items()):
+        outer = innermost(os.path.dirname(destination), chosen)
+        if place.entry.category is Category.READ_ONLY and outer:
+            writer, outer_place = chosen[outer]
+            if outer_place.entry.method is Method.SNAPSHOT and not innermost(destination, layouts[writer].unsaved):
+                del chosen[destination]
+    owners = {destination: project for destination, (project, _) in chosen.items()}
+    return {project: _with_suppliers(project, layout, owners) for project, layout in layouts.items()}
+
+
+def _with_suppliers(project: str, layout: Layout, owners: Mapping[str, str]) -> Layout:
+    own = {place.destination: place for place in layout.places}
+    suppliers = {path: owner for path in own if (owner := owners[innermost(path, owners)]) != project}
+    shared = {found.destination: found for found in layout.shared}
+    for path, owner in owners.items():
+        outer = innermost(os.path.dirname(path), owners)
+        if owner != project and path not in own and owners.get(outer) == project:
+            shared[path] = SharedPath(moved(path, outer, own[outer].saved_path), path, owner)
+            suppliers[path] = owner
+    return layout._replace(shared=list(shared.values()), suppliers=suppliers)
+
+
 def plan_restore(layout: Layout, choices: Choices, found: Mapping[str, Found]) -> RestorePlan:
     """Decide about each place, so that nothing is overwritten. `found` is what each destination has."""
-    restored, kept, refusals = [], [], []
+    restored, supplied, kept, refusals = [], [], [], []
     for place in layout.places:
         entry = place.entry
         present = found[place.destination]
         is_only_read = entry.category in (Category.READ_ONLY, Category.LEFT_OUT) and not entry.is_writable
         if choices.folders.get(entry.source) == "":
             kept.append((place, "--folder"))
+        elif place.destination in layout.suppliers:
+            supplied.append(place)
         elif present in (Found.FREE, Found.TAKEN) or (present is Found.EMPTY and is_only_read):
             restored.append(place)
         elif present is Found.EQUAL:
@@ -163,19 +218,28 @@ def plan_restore(layout: Layout, choices: Choices, found: Mapping[str, Found]) -
             kept.append((place, "it has files, and the project only reads it"))
         else:
             refusals.append(_refusal(place))
-    passed_over = [shared for shared in layout.shared if found[shared.destination] is Found.OCCUPIED]
-    return RestorePlan(restored, kept, passed_over, refusals)
+    passed_over = [
+        shared
+        for shared in layout.shared
+        if found[shared.destination] is Found.OCCUPIED or shared.destination in layout.suppliers
+    ]
+    return RestorePlan(restored, supplied, kept, passed_over, refusals)
 
 
-def describe_plan(plan: RestorePlan) -> Iterator[str]:
-    """Yield a line for each place that is restored or kept."""
+def describe_plan(plan: RestorePlan, suppliers: Mapping[str, str]) -> Iterator[str]:
+    """Yield a line for each place that is restored or kept. `suppliers` is that of the plan's layout."""
     for place in plan.restored:
         where = "" if place.destination == place.entry.source else f" to {place.destination}"
         yield f"{place.entry.kind.value} {place.entry.source}{where}"
+    for place in plan.supplied:
+        yield f"{place.entry.kind.value} {place.destination}: from the backup of {suppliers[place.destination]}"
     for place, reason in plan.kept:
         yield f"{place.entry.kind.value} {place.destination}: kept as it is ({reason})"
     for shared in plan.passed_over:
-        yield f"{shared.destination}: kept as it is (it has files, and belongs to the project {shared.project})"
+        if shared.destination in suppliers:
+            yield f"{shared.destination}: from the backup of {shared.project}"
+        else:
+            yield f"{shared.destination}: kept as it is (it has files, and belongs to the project {shared.project})"
 
 
 def _refusal(place: Place) -> str:

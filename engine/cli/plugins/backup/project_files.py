@@ -9,8 +9,9 @@ import os
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from engine.cli.plugins import compose_model
@@ -18,7 +19,7 @@ from engine.cli.plugins.backup import objects
 from engine.cli.plugins.backup.index import Deployment
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose
-from engine.cli.plugins.projects import COMPOSE, absolute, containers_with, first_containers, projects_in_folder
+from engine.cli.plugins.projects import COMPOSE, absolute, first_containers, projects_in_folder, service_containers
 from engine.formats.project.inventory import Category, Inventory
 from engine.lib.files import has_entry, is_directory, is_file
 
@@ -26,44 +27,41 @@ _NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.y
 _OVERRIDES = tuple(name.replace(".", ".override.") for name in _NAMES)
 
 
-class ProjectFiles(NamedTuple):
-    """A project as its Compose files have it. Paths are absolute.
+class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """A project as its Compose files have it. Paths are absolute. The defaults are for files that were not read.
 
     Attributes:
         compose_files: All Compose files whose names are known.
-        env_files: All files with variables.
-        knows_env_files: False if Compose has not said which files `env_file` names.
-        services: The services of the active profiles, as the engine takes them.
-        full_model: The model with all profiles; None if Compose cannot read the inactive ones.
+        env_files: All files with variables, and other single files that are saved like them.
+        model: The project with its active profiles.
+        services: The services of that model, as the engine takes them.
+        full_model: The model with all profiles; `model` if Compose cannot read the inactive ones.
+        unsaved_services: The services whose binds are saved only if a container has them, each with the reason.
+        unknown: What the project may need, and whose paths are not known, each with the reason.
+        warnings: Sentences for whoever restores these files.
     """
 
     deployment: Deployment
     compose_files: list[str]
     env_files: list[str]
-    knows_env_files: bool
-    model: Mapping[str, Any]
-    services: Mapping[str, Any]
-    full_model: Mapping[str, Any] | None
+    model: dict[str, Any] = {}
+    services: dict[str, Any] = {}
+    full_model: dict[str, Any] = {}
+    unsaved_services: dict[str, str] = {}
+    unknown: list[str] = []
+    warnings: list[str] = []
 
     def unsaved(self, inventory: Inventory) -> Iterator[str]:
         """Yield what the project needs and a backup with this inventory lacks, apart from its entries."""
-        folder = self.deployment.folder
-        if self.full_model is None:
-            yield "what the services of inactive profiles bind (Compose cannot read them)"
-        for name, service in (self.full_model or self.model)["services"].items():
+        for name, service in self.full_model.get("services", {}).items():
             context = service.get("build", {}).get("context", "")
             if is_directory(context) and not _is_listed(inventory, context):
                 yield f"{context} (the build context of {name})"
-            if name not in self.services and self.full_model is not None:
+            if name in self.unsaved_services:
                 for path in filter(has_entry, compose_model.bound_paths(self.full_model, name)):
                     if not _is_listed(inventory, path):
-                        yield f"{path} (of {name}, whose profile is not active)"
-        texts = [Path(path).read_bytes() for path in self.compose_files]
-        if not self.knows_env_files and any(b"env_file" in text for text in texts):
-            yield f"files outside {folder} that `env_file` names (this Compose does not say which)"
-        # Compose does not say which files it has read for these.
-        if any(b"include:" in text or (b"extends:" in text and b"file:" in text) for text in texts):
-            yield f"files outside {folder} that `include` or `extends` name"
+                        yield f"{path} (of {name}, {self.unsaved_services[name]})"
+        yield from self.unknown
 
 
 def project_name(client: Client, arguments: Namespace) -> str:
@@ -72,49 +70,85 @@ def project_name(client: Client, arguments: Namespace) -> str:
         return str(arguments.project_name[-1])
     name: str = Compose(client, arguments).model()["name"]
     deployed = projects_in_folder(client, arguments)
-    if deployed and not first_containers(client, name):
+    if deployed and not service_containers(client, name):
         raise CommandError(f"The project in this folder has the name {deployed[0]}: add `-p {deployed[0]}`.")
     return name
 
 
 def find_files(client: Client, project: str, arguments: Namespace) -> ProjectFiles | None:
     """Return a project's files, or None if they are not on this host. Raises CommandError."""
-    rows = containers_with(client, f"{COMPOSE}project={project}", f"{COMPOSE}oneoff=False")
+    rows = service_containers(client, project)
     recorded = recorded_deployments(client, rows)
     deployment = _chosen(_given_deployment(arguments), recorded, arguments)
     if deployment is None:
         return None
+    files = read_files(client, project, unread_files(deployment, recorded), rows)
+    if rows and not recorded and first_containers(rows).keys().isdisjoint(files.full_model["services"]):
+        return None  # The working directory has the files of another project.
+    return files
+
+
+def unread_files(deployment: Deployment, recorded: Sequence[Deployment]) -> ProjectFiles:
+    """Return the files that are known without reading any. `recorded` is from `recorded_deployments`."""
+    deployments = (deployment, *recorded)
+    env_files = {path for found in deployments for path in found.env_files}
+    return ProjectFiles(
+        deployment=deployment,
+        compose_files=sorted({path for found in deployments for path in found.files}),
+        env_files=sorted({*env_files, *_existing(deployment.folder, (".env",))}),
+    )
+
+
+def read_files(client: Client, project: str, known: ProjectFiles, rows: Sequence[Any]) -> ProjectFiles:
+    """Let Compose read a project's files. This sends no request to the engine.
+
+    Args:
+        client: The docker CLI.
+        project: The project's name, which overrules that in the files.
+        known: From `unread_files`.
+        rows: From `service_containers`.
+    Raises:
+        CommandError: Compose has failed.
+    """
+    deployment = known.deployment
     compose = compose_of(client, project, deployment)
     full_model = compose.model_of_all_profiles()
     model = compose.model()
-    deployed = {row["Labels"].get(f"{COMPOSE}service") for row in rows}
-    if rows and not recorded and deployed.isdisjoint((full_model or model)["services"]):
-        return None  # The working directory has the files of another project.
     running = {row["Labels"].get(f"{COMPOSE}service") for row in rows if row["State"] == "running"}
     if profiles := _profiles_of(running - model["services"].keys(), full_model):
         deployment = replace(deployment, profiles=[*deployment.profiles, *profiles])
         compose = compose_of(client, project, deployment)
         model = compose.model()
-    overrides = compose_model.namespace_overrides(model, first_containers(client, project))
+    overrides = compose_model.namespace_overrides(model, first_containers(rows))
     services = compose_model.services(model, compose.hashes(project, overrides))
     for name, service in services.items():  # A service may have no container that shows them.
         service["Mounts"] |= compose_model.secret_mounts(model, name)
     with_env_files = compose.model_with_env_files()
-    deployments = (deployment, *recorded)
-    compose_files = [path for found in deployments for path in found.files]
-    env_files = [path for found in deployments for path in found.env_files]
-    env_files += (*_existing(deployment.folder, (".env",)), *_env_files(with_env_files or {"services": {}}))
     if deployment.files == _default_files(deployment.folder, deployment.env_files):
         deployment = replace(deployment, files=[])
+    inactive = (full_model or model)["services"].keys() - services.keys()
     return ProjectFiles(
-        deployment,
-        sorted(set(compose_files)),
-        sorted(set(env_files)),
-        with_env_files is not None,
-        model,
-        services,
-        full_model,
+        deployment=deployment,
+        compose_files=known.compose_files,
+        env_files=sorted({*known.env_files, *_env_files(with_env_files or {"services": {}})}),
+        model=model,
+        services=services,
+        full_model=full_model or model,
+        unsaved_services=dict.fromkeys(inactive, "whose profile is not active"),
+        unknown=list(_unknown(known, knows_profiles=bool(full_model), knows_env_files=bool(with_env_files))),
     )
+
+
+def _unknown(files: ProjectFiles, *, knows_profiles: bool, knows_env_files: bool) -> Iterator[str]:
+    folder = files.deployment.folder
+    if not knows_profiles:
+        yield "what the services of inactive profiles bind (Compose cannot read them)"
+    texts = [Path(path).read_bytes() for path in files.compose_files]
+    if not knows_env_files and any(b"env_file" in text for text in texts):
+        yield f"files outside {folder} that `env_file` names (this Compose does not say which)"
+    # Compose does not say which files it has read for these.
+    if any(b"include:" in text or (b"extends:" in text and b"file:" in text) for text in texts):
+        yield f"files outside {folder} that `include` or `extends` name"
 
 
 def compose_of(client: Client, project: str, deployment: Deployment) -> Compose:
@@ -142,7 +176,10 @@ def _given_deployment(arguments: Namespace) -> Deployment:
 
 
 def recorded_deployments(client: Client, rows: Sequence[Any]) -> list[Deployment]:
-    """Return how Compose was called for each container, newest first, if those files are on this host."""
+    """Return how Compose was called for each container, newest first, if those files are on this host.
+
+    A file that was removed since then is left out. If all are gone, as after a renaming, the folder's own count.
+    """
     found = []
     for row in sorted(rows, key=lambda row: -row["Created"]):
         labels = row["Labels"]
@@ -152,7 +189,9 @@ def recorded_deployments(client: Client, rows: Sequence[Any]) -> list[Deployment
         # Compose sets that label only for `--env-file`, so otherwise an image could choose it.
         if env_files and objects.labels_of_image(client, row["ImageID"]).get(label) == env_files:
             env_files = ""
-        if folder.startswith("/") and all(path.startswith("/") and is_file(path) for path in files):
+        if not (folder.startswith("/") and is_directory(folder)):
+            continue
+        if files := [path for path in files if path.startswith("/") and is_file(path)] or _files_in(folder):
             found.append(Deployment(folder=folder, files=files, env_files=list(filter(is_file, env_files.split(",")))))
     return found
 
@@ -178,6 +217,10 @@ def _default_files(folder: str, env_files: Sequence[str]) -> list[str]:
     named = _split(_compose_file_in(env_files or [f"{folder}/.env"]))
     if named:
         return [os.path.normpath(os.path.join(folder, path)) for path in named]
+    return _files_in(folder)
+
+
+def _files_in(folder: str) -> list[str]:
     found = _existing(folder, _NAMES)[:1]
     return found and [*found, *_existing(folder, _OVERRIDES)[:1]]
 

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -33,6 +33,9 @@ TAG = "docker-backup"
 VERSION_MIN = (0, 18)
 """Earlier versions fail on a file that vanishes while its folder is read."""
 STOP_S = 10.0
+HOST_BACKUP = ""
+"""Stands for a project's name in the backup of the engine's configuration, whose second tag is `configuration`."""
+_HOST_TAG = "configuration"
 _PROJECT_TAG = "project="
 _VARIABLES = ("RESTIC_", "AWS_", "AZURE_", "B2_", "GOOGLE_", "OS_", "RCLONE_", "ST_")
 """The beginnings of the names of restic's variables, and of those for its kinds of storage."""
@@ -60,6 +63,7 @@ class Stored(NamedTuple):
     """A snapshot of restic that `docker backup` has made.
 
     Attributes:
+        project: The project's name, or HOST_BACKUP.
         size_bytes: The size of its files; 0 if that is not known.
         is_legacy: It is a part of a backup of version 0.7.
     """
@@ -71,6 +75,12 @@ class Stored(NamedTuple):
     paths: Sequence[str]
     size_bytes: int
     is_legacy: bool
+
+    def path_named(self, name: str) -> str:
+        """Return the one of `paths` that is a file with this name. Raises CommandError."""
+        if not (path := next((path for path in self.paths if os.path.basename(path) == name), "")):
+            raise CommandError(f"The snapshot {self.snapshot_id[:8]} has no {name}.")
+        return path
 
 
 class Saved(NamedTuple):
@@ -152,7 +162,8 @@ class Restic:
             raise CommandError(f"restic cannot read {_abridged(error.path)}: {_abridged(reason)}")
 
         # The parent is the last backup of this project on this host, although its paths may have been others.
-        words = ["backup", "--no-scan", "--group-by=host,tags", f"--tag={TAG}", f"--tag={_PROJECT_TAG}{project}"]
+        tag = _HOST_TAG if project == HOST_BACKUP else f"{_PROJECT_TAG}{project}"
+        words = ["backup", "--no-scan", "--group-by=host,tags", f"--tag={TAG}", f"--tag={tag}"]
         summary = self._transfer(namespace, [*words, *_options(excluded), "--", *paths], "Saved", interrupt)
         if not summary.get("snapshot_id"):
             raise CommandError("restic has stored no snapshot.")
@@ -170,10 +181,28 @@ class Restic:
         words = ["--no-lock", "restore", snapshot_id, f"--target={target}", "--sparse", *_options(excluded)]
         self._transfer(namespace, words, "Restored", on_error)
 
-    def forget(self, snapshot_ids: Sequence[str]) -> None:
-        """Remove snapshots. That needs the repository for itself, so it waits a while for other backups."""
-        with self._reading(["forget", "--retry-lock=1m", *snapshot_ids]):
-            pass
+    def snapshot_ids(self, project: str) -> set[str]:
+        """Return the ids of a project's snapshots from this host."""
+        return {stored.snapshot_id for stored in self.stored() if (stored.project, stored.host) == (project, self.host)}
+
+    @contextmanager
+    def forgetting_on_error(self, project: str, earlier_ids: Set[str]) -> Iterator[None]:
+        """If the block fails, remove what it has stored: `restic forget` could keep that instead of a good backup."""
+        try:
+            yield
+        except BaseException as error:
+            new_ids = []
+            try:
+                if new_ids := sorted(self.snapshot_ids(project) - earlier_ids):
+                    # This needs the repository for itself, so it waits a while for other backups.
+                    with self._reading(["forget", "--retry-lock=1m", *new_ids]):
+                        pass
+            except CommandError:
+                if new_ids:
+                    command = f"restic forget {' '.join(snapshot_id[:8] for snapshot_id in new_ids)}"
+                    problem = "restic has stored a snapshot that lacks files, and cannot remove it"
+                    raise CommandError(f"{problem}: run `{command}`.") from error
+            raise
 
     def _transfer(
         self, namespace: MountNamespace, words: Sequence[str], verb: str, on_error: Callable[[FileError], None]
@@ -257,6 +286,8 @@ def _local_repository(environment: Mapping[str, str]) -> str:
 def _stored(row: Mapping[str, Any]) -> Stored | None:
     tags = row.get("tags") or ()
     project = next((tag.removeprefix(_PROJECT_TAG) for tag in tags if tag.startswith(_PROJECT_TAG)), None)
+    if TAG in tags and _HOST_TAG in tags:
+        project = HOST_BACKUP
     if project is None:
         return None
     size_bytes = (row.get("summary") or {}).get("total_bytes_processed", 0)

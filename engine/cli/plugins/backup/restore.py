@@ -12,11 +12,12 @@ import shlex
 import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import chdir
+from contextlib import chdir, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
+from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup import objects, places
 from engine.cli.plugins.backup.comparison import mismatches
 from engine.cli.plugins.backup.index import IMAGES_NAME, INDEX_NAME, Deployment, Image, Index, decode_index
@@ -26,6 +27,7 @@ from engine.cli.plugins.backup.project_files import compose_of
 from engine.cli.plugins.backup.restic import Restic, Stored
 from engine.cli.plugins.backup.save import digest_of
 from engine.cli.plugins.client import Client, CommandError, ForbiddenError
+from engine.cli.plugins.credentials import config_folder
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
 from engine.formats.project.inventory import Category, Kind
@@ -47,6 +49,18 @@ class FoundBackup:
     folder: str
 
 
+class Start(NamedTuple):
+    """How to start a restored project.
+
+    Attributes:
+        command: A line for a shell; "" if the backup has no Compose files.
+        problems: Why that command would fail, or not run the restored images on the restored data.
+    """
+
+    command: str
+    problems: Sequence[str]
+
+
 def choose_backup(stored: Sequence[Stored], project: str, host: str, wanted: str) -> Stored:
     """Return a project's newest backup whose id begins with `wanted`. `host` may be "". Raises CommandError."""
     matching = [
@@ -66,9 +80,7 @@ def choose_backup(stored: Sequence[Stored], project: str, host: str, wanted: str
 
 def read_backup(restic: Restic, stored: Stored) -> FoundBackup:
     """Read the index of a backup. Raises CommandError."""
-    path = next((path for path in stored.paths if os.path.basename(path) == INDEX_NAME), "")
-    if not path:
-        raise CommandError(f"The snapshot {stored.snapshot_id[:8]} has no {INDEX_NAME}.")
+    path = stored.path_named(INDEX_NAME)
     with restic.dump(stored.snapshot_id, path) as file:
         text = file.read(INDEX_BYTES_MAX)
     return FoundBackup(stored, decode_index(text), os.path.dirname(path))
@@ -90,6 +102,9 @@ class Restore:
 
     Args:
         scratch_folder: A folder in the engine's data root.
+
+    Attributes:
+        index: The backup's index.
     """
 
     def __init__(
@@ -98,7 +113,7 @@ class Restore:
         self._client = client
         self._restic = restic
         self._backup = backup
-        self._index = backup.index
+        self.index = backup.index
         self._project = backup.index.project
         self._choices = choices
         self._layout = layout
@@ -122,11 +137,20 @@ class Restore:
                 del claimed[taken]
         found |= {place.destination: self._examine(place, others, claimed) for place in layout.places}
         plan = plan_restore(layout, self._choices, found)
-        refusals = list(self._about_image_names())
         if claimed is None and containers_with(self._client, f"{COMPOSE}project={self._project}"):
-            down = f"docker compose -p {self._project} down"
-            refusals.insert(0, f"The project {self._project} exists. Remove it first, with `{down}`.")
-        return plan._replace(refusals=[*refusals, *plan.refusals])
+            remedy = f"Remove it first, with `docker compose -p {self._project} down`"
+            return plan._replace(refusals=[f"The project {self._project} exists. {remedy}.", *plan.refusals])
+        return plan
+
+    def was_finished(self) -> bool:
+        """Return whether the project's last restore was this one, and has finished."""
+        state = self._client.post_json(f"/backups/{self._project}/check", {})
+        return bool(state["RestoredKey"] == self._layout.key and not state["Key"])
+
+    def suppliers(self) -> dict[str, str]:
+        """Return the volumes and paths that the project needs from other backups, each with that other project."""
+        foreign = (entry for entry in self.index.inventory if entry.category is Category.OTHER_PROJECT)
+        return {entry.source: entry.owner for entry in foreign} | dict(self._layout.suppliers)
 
     def _examine(self, place: Place, others: Collection[str], claimed: Mapping[str, str] | None) -> Found:
         """`claimed` has the identities of what an earlier attempt has taken; None if there was none."""
@@ -139,7 +163,7 @@ class Restore:
             path = os.path.realpath(volume["Mountpoint"])
         if claimed is not None and claimed.get(path) == places.identity_of(path):
             return Found.TAKEN
-        if (digest := self._index.digests.get(place.entry.source)) and is_file(path) and digest == digest_of(path):
+        if (digest := self.index.digests.get(place.entry.source)) and is_file(path) and digest == digest_of(path):
             return Found.EQUAL
         is_of_kind = not has_entry(path) or is_file(path) == (place.entry.kind is Kind.FILE)
         is_free = is_of_kind and places.is_free(path, others)
@@ -147,20 +171,24 @@ class Restore:
             return Found.EMPTY
         return Found.FREE if is_free else Found.OCCUPIED
 
-    def _about_image_names(self) -> Iterator[str]:
-        for image in self._index.images:
+    def about_taken_names(self) -> list[str]:
+        """Return a refusal for each name of the backup's images that means another image here."""
+        return [_about_image_name(self._client, name, other_id) for _, name, other_id in self._taken_names()]
+
+    def _taken_names(self) -> Iterator[tuple[Image, str, str]]:
+        for image in self.index.images:
             for name in image.names:
                 if (other_id := objects.id_of_image(self._client, name)) not in ("", image.image_id):
-                    yield _about_image_name(self._client, name, other_id)
+                    yield image, name, other_id
 
     def describe(self, plan: RestorePlan) -> Iterator[str]:
         """Yield the lines that say where the backup comes from, and all that the restore writes."""
-        index = self._index
+        index = self.index
         stored = self._backup.stored
         when = f"{stored.time.astimezone():%Y-%m-%d %H:%M}"
         name = f"{stored.snapshot_id[:8]} of {self._project}"
         yield f"The backup {name} was made on {stored.host} at {when}. It restores:"
-        for line in describe_plan(plan):
+        for line in describe_plan(plan, self._layout.suppliers):
             yield f"  {line}"
         folders = {place.destination for place in plan.restored}
         for path, target in self._layout.links.items():
@@ -182,7 +210,7 @@ class Restore:
 
     def write(self, plan: RestorePlan) -> list[Image]:
         """Restore all that the plan says, and return the images that could not be pulled."""
-        index = self._index
+        index = self.index
         self._claim([])
         for name in self._missing("networks", index.networks):
             self._create_network(name)
@@ -193,13 +221,14 @@ class Restore:
         self._claim(list(destinations.values()))
         own_files = (f"{self._backup.folder}/{name}" for name in (INDEX_NAME, IMAGES_NAME))
         skipped = {*own_files, *(place.saved_path for place, _ in plan.kept)}
+        skipped.update(place.saved_path for place in plan.supplied)
         skipped.update(shared.saved_path for shared in plan.passed_over)
         places.write(self._restic, self._backup.stored.snapshot_id, destinations, skipped, self._scratch_folder)
         for path, target in sorted(self._layout.links.items()):
             places.create_link(path, target, index.parents)
         os.sync()
         # The images are last, so that a registry that has gone does not keep the data from its owner.
-        missing_images = self._restore_images()
+        missing_images = self.write_images()
         self._create_placeholders()
         self._client.json("POST", f"/backups/{self._project}/finish", {"key": self._layout.key})
         return missing_images
@@ -212,9 +241,9 @@ class Restore:
     def _create(self, place: Place) -> str:
         """Create an empty volume, folder or file unless it exists, and return its real path."""
         if place.entry.kind is not Kind.VOLUME:
-            places.create_empty(place.destination, self._index.parents, is_file=place.entry.kind is Kind.FILE)
+            places.create_empty(place.destination, self.index.parents, is_file=place.entry.kind is Kind.FILE)
             return place.destination
-        body = {**self._index.volumes[place.entry.source].settings, "Name": place.destination}
+        body = {**self.index.volumes[place.entry.source].settings, "Name": place.destination}
         folder: str = self._client.post_json("/volumes/create", body)["Mountpoint"]
         deadline = time.monotonic() + VOLUME_S
         while not is_directory(folder):
@@ -225,20 +254,21 @@ class Restore:
 
     def _create_network(self, name: str) -> None:
         """Create an external network. A project that was restored earlier may have been given its subnet."""
-        settings = {**self._index.networks[name], "Name": name}
+        settings = {**self.index.networks[name], "Name": name}
         try:
             self._client.post_json("/networks/create", settings)
         except ForbiddenError as error:  # Docker's status for a subnet that overlaps another
             problem = f"Another network has the subnet of the network {name}"
-            if name in self._index.fixed_subnets:
+            if name in self.index.fixed_subnets:
                 remedy = f"Remove that network, or create {name} yourself, and run this command again"
                 raise CommandError(f"{problem}, whose addresses are fixed. {remedy}.\n{error}") from error
             self._client.post_json("/networks/create", settings | {"IPAM": None})
             print_warnings([f"{problem}, so it gets a new one. Check settings that name it, such as trusted proxies."])
 
-    def _restore_images(self) -> list[Image]:
+    def write_images(self) -> list[Image]:
+        """Load or pull the images that this host lacks, and return those that could not be pulled."""
         client = self._client
-        images = self._index.images
+        images = self.index.images
         say("Restoring the images.")
         if not all(objects.id_of_image(client, image.image_id) for image in images if not image.digest):
             with self._restic.dump(self._backup.stored.snapshot_id, f"{self._backup.folder}/{IMAGES_NAME}") as archive:
@@ -258,7 +288,7 @@ class Restore:
     def _create_placeholders(self) -> None:
         rows: list[Any] = containers_with(self._client, f"{COMPOSE}project={self._project}")
         existing = {row["Names"][0].removeprefix("/") for row in rows}
-        for container in self._index.containers:
+        for container in self.index.containers:
             if container.anonymous and container.name not in existing:
                 objects.create_placeholder(
                     self._client, self._project, container, container.anonymous, self._layout.key
@@ -268,38 +298,58 @@ class Restore:
 
     def finish(self, plan: RestorePlan, missing_images: Sequence[Image]) -> None:
         """Say what is restored, and how to start it. Raises CommandError if the project would not run on its data."""
-        index = self._index
-        problems = list(map(_advice_for_missing, missing_images))
+        command, problems = self.check(plan, missing_images)
         last_line = "The backup has no Compose files. Deploy the project as you did before, under the same name."
-        if (deployment := self._layout.deployment) is not None:
-            command, found = self._compare(deployment, plan)
-            problems += found
-            last_line = f"{'When that is mended, start' if found else 'Start'} it with: {command}"
+        if command:
+            last_line = f"{'When that is mended, start' if problems else 'Start'} it with: {command}"
         restored = f"The files and data of {self._project} are" if problems else f"{self._project} is"
-        say(f"{restored} restored. Timers, and daemon.json with its webhooks, are not part of a project's backup.")
-        if index.unsaved:
-            say(f"The backup does not have: {', '.join(index.unsaved)}.")
+        say(f"{restored} restored. The engine's configuration is not a part of a project's backup.")
+        if self.index.unsaved:
+            say(f"The backup does not have: {', '.join(self.index.unsaved)}.")
         if problems:
             raise CommandError("\n".join([*problems, last_line]))
         say(last_line)
 
-    def _compare(self, deployment: Deployment, plan: RestorePlan) -> tuple[str, list[str]]:
-        """Return the command that starts the project, and why that would not use the restored data."""
-        needs_name = True
+    def check(self, plan: RestorePlan, missing_images: Sequence[Image]) -> Start:
+        """Return the command that starts the project, after comparing what it would do with what was restored."""
+        problems = list(map(_advice_for_missing, missing_images))
+        if (deployment := self._layout.deployment) is None:
+            return Start("", [*problems, *(_advice_for_taken(image, name) for image, name, _ in self._taken_names())])
+        kept = [place for place, _ in plan.kept]
+        restored = [place for place in self._layout.places if place not in kept]
+        start, model = self._compare(deployment, restored, {})
+        if deployment.owner_variables:  # The files may have `~`, and belong to another user than this one.
+            start_of_owner, model_of_owner = self._compare(deployment, restored, deployment.owner_variables)
+            if model_of_owner != model and len(start_of_owner.problems) <= len(start.problems):
+                start = start_of_owner
+        return Start(start.command, [*problems, *start.problems])
+
+    def _compare(
+        self, deployment: Deployment, restored: Sequence[Place], variables: Mapping[str, str]
+    ) -> tuple[Start, object]:
+        """Return the start with these variables, and Compose's model, or None if Compose cannot read the files."""
+        model, needs_name = None, True
+        own_config = str(config_folder(self._client.global_options).absolute())  # It has plugins, and follows HOME.
         try:
-            with chdir(deployment.folder):
-                os.environ["PWD"] = deployment.folder
+            with (
+                chdir(deployment.folder),
+                _environment({"PWD": deployment.folder, "DOCKER_CONFIG": own_config, **variables}),
+            ):
+                home = os.environ.get("HOME", "")
                 model = compose_of(self._client, "", deployment).model()
                 if needs_name := model["name"] != self._project:
                     model = compose_of(self._client, self._project, deployment).model()
-            found = mismatches(self._index.inventory, plan.restored, model, self._resolve)
-            has_moved = bool(self._choices.to)
-            problems = [mismatch.describe(os.environ.get("HOME", ""), has_moved=has_moved) for mismatch in found]
+            found = mismatches(self.index.inventory, restored, model, self._resolve)
+            problems = [mismatch.describe(home, has_moved=bool(self._choices.to)) for mismatch in found]
             problems += self._broken_links()
+            used = compose_model.used_images(model)
+            problems += (_advice_for_taken(image, name) for image, name, _ in self._taken_names() if name in used)
         except (CommandError, OSError) as error:
             problems = [f"The mounts could not be compared with the restored data. {error} A variable may be missing."]
-        words = ["docker", "compose", *deployment.options(self._project if needs_name else "")]
-        return f"cd {shlex.quote(deployment.folder)} && {shlex.join(words)} up -d --pull never --no-build", problems
+        settings = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
+        compose = shlex.join(["docker", "compose", *deployment.options(self._project if needs_name else "")])
+        command = f"cd {shlex.quote(deployment.folder)} && {settings}{compose} up -d --pull never --no-build"
+        return Start(command, problems), model
 
     def _broken_links(self) -> Iterator[str]:
         """Yield a sentence for each link that no longer leads to its Compose file or env file, as after `--to`."""
@@ -314,6 +364,22 @@ class Restore:
             volume = objects.find(self._client, "volumes", source) or {}
             source = objects.bound_folder(volume.get("Options")) or source
         return os.path.realpath(source) if source.startswith("/") else source
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = dict(os.environ)
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(before)
+
+
+def _advice_for_taken(image: Image, name: str) -> str:
+    remedy = f"In the Compose file, replace it by {image.digest or image.image_id}"
+    return f"The name {name} means another image here. {remedy}."
 
 
 def _about_image_name(client: Client, name: str, image_id: str) -> str:

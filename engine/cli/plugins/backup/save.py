@@ -7,9 +7,10 @@ import os
 import stat
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 
@@ -37,15 +38,17 @@ class Job(NamedTuple):
         files: None if the project's Compose files are not on this host.
         excluded: The values of `--exclude`: names of volumes, and absolute paths.
         every_ns: The interval at which backups are due; 0 keeps the one that was set before.
+        is_for_all: It is a part of `docker backup --all`, whose `excluded` may be about other projects.
     """
 
     project: str
     files: ProjectFiles | None
     excluded: Sequence[str] = ()
     every_ns: int = 0
+    is_for_all: bool = False
 
     def request(self) -> dict[str, object]:
-        request: dict[str, object] = {"Excluded": self.excluded, "Every": self.every_ns}
+        request: dict[str, object] = {"Excluded": self.excluded, "Every": self.every_ns, "IsForAll": self.is_for_all}
         if self.files is not None:
             request |= {"Services": self.files.services, "Folder": self.files.deployment.folder}
             request |= {"Files": self.files.compose_files, "EnvFiles": self.files.env_files}
@@ -56,10 +59,54 @@ class Result(NamedTuple):
     """A backup that is stored. `undecided` is what it lacks until the user decides about it, with the choices."""
 
     saved: Saved
+    inventory: Inventory
     undecided: Sequence[str]
 
 
-def print_plan(client: Client, job: Job) -> None:
+def back_up(client: Client, restic: Restic, job: Job, scratch_folder: str) -> Inventory:
+    """Make a backup, let the engine record its end, and print the result.
+
+    Args:
+        client: The engine.
+        restic: The repository.
+        job: What to back up.
+        scratch_folder: A folder in the engine's data root. In the backup, it has the index and the images.
+    Raises:
+        CommandError, OSError: The backup has failed.
+    """
+    backup = _Backup(client, restic, job, scratch_folder)
+    with ExitStack() as run:  # A run that is closed before its report counts as interrupted.
+        try:
+            saved, inventory, undecided = backup.save(run.enter_context(backup.start()))
+        except BaseException as error:
+            report_failure(client, job.project, error, job.every_ns, backup.run_id)
+            raise
+        backup_id = saved.snapshot_id[:8]
+        client.post_json(path_of(job.project, "/report"), {"Run": backup.run_id, "BackupId": backup_id})
+    print_warnings(f"the backup lacks {sentence}." for sentence in undecided)
+    result = "is stored, but lacks what the warnings name" if undecided else "is complete"
+    sizes = f"It has {human_size(saved.total_bytes)}, and has added {human_size(saved.added_bytes)} to the repository."
+    say(f"The backup {backup_id} of {job.project} {result}. {sizes}")
+    return inventory
+
+
+def report_failure(client: Client, project: str, error: BaseException, every_ns: int = 0, run_id: str = "") -> None:
+    """Let the engine raise its warning, because nobody may be reading this output. It may be away itself."""
+    failure = (
+        "`docker backup` was interrupted" if isinstance(error, KeyboardInterrupt) else "`docker backup` has crashed"
+    )
+    if isinstance(error, CommandError | OSError):
+        failure = str(error)
+    with suppress(CommandError):
+        client.post_json(path_of(project, "/report"), {"Run": run_id, "Failure": failure, "Every": every_ns})
+
+
+def path_of(project: str, verb: str = "") -> str:
+    """Return the path of a request about a project's backups."""
+    return f"/backups/{quote(project, safe='')}{verb}"
+
+
+def print_plan(client: Client, job: Job) -> Inventory:
     """Print what a backup would save, with the sizes. Raises CommandError."""
     plan = client.post_json(f"/backups/{job.project}/plan", job.request())
     inventory = msgspec.convert(plan["Inventory"], Inventory)
@@ -67,13 +114,11 @@ def print_plan(client: Client, job: Job) -> None:
     sizes = {source: human_size(size) for source, size in plan["Sizes"].items()}
     print_table(("SOURCE", "SIZE"), ((tree.name, sizes.get(tree.source, "unknown")) for tree in saved_trees(inventory)))
     print_warnings(f"the backup would lack {sentence}." for sentence in plan["Undecided"])
+    return inventory
 
 
-class Backup:
-    """One run for a project. Methods raise CommandError and OSError.
-
-    Args:
-        scratch_folder: A folder in the engine's data root. In the backup, it has the index and the images.
+class _Backup:
+    """One run of `back_up`. Methods raise CommandError and OSError.
 
     Attributes:
         run_id: The engine's name for the run, once it has begun.
@@ -90,9 +135,9 @@ class Backup:
         """Check what needs no snapshot, and return the engine's messages. The run lasts until they are closed."""
         job = self._job
         waiting = objects.services_with_placeholders(self._client, job.project)
-        if active := waiting & job.files.services.keys() if job.files else waiting:
+        if active := waiting & job.files.services.keys() if job.files and job.files.services else waiting:
             raise CommandError(f"{min(active)} was restored, but not started yet. Start the project first.")
-        self._earlier_ids = self._stored_ids()
+        self._earlier_ids = self._restic.snapshot_ids(job.project)
         return closing(self._client.messages("POST", f"/backups/{job.project}/run", document=job.request()))
 
     def save(self, messages: Iterator[Mapping[str, Any]]) -> Result:
@@ -115,13 +160,10 @@ class Backup:
                 finally:
                     os.unlink(archive.name)  # The mount keeps the file, and nothing is left if this is killed.
                 self._write_images(whole_images, archive)
-            try:
+            with self._restic.forgetting_on_error(index.project, self._earlier_ids):
                 saved = self._restic.backup(namespace, index.project, view.paths, view.excluded)
                 self._check_undisturbed(namespace, trees, snapshots)
-            except BaseException:
-                self._forget_new_snapshots()
-                raise
-        return Result(saved, plan["Undecided"])
+        return Result(saved, index.inventory, plan["Undecided"])
 
     def _await_snapshots(self, messages: Iterator[Mapping[str, Any]]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
         """Return the engine's `BackupPlan`, and the `Name` and the `Path` of each of its snapshots by the source."""
@@ -159,6 +201,7 @@ class Backup:
         mounted = (mount["Name"] for found in inspected for mount in found["Mounts"] if mount["Type"] == "volume")
         unsaved_volumes = {*mounted, *compose_model.external_names(model, "volumes")} - volumes.keys()
         paths = (*(tree.source for tree in trees), *(path for path, _ in saved_links(inventory)))
+        differences = list(objects.differences(containers, services, present, plan["HeldImages"])) if services else []
         return Index(
             inventory=inventory,
             deployment=files.deployment if files else None,
@@ -174,8 +217,8 @@ class Backup:
             networks=networks,
             external_volumes=objects.describe_external_volumes(client, inventory.project, unsaved_volumes),
             fixed_subnets=objects.with_fixed_subnets(networks, containers),
-            differences=list(objects.differences(containers, services, present, plan["HeldImages"])) if files else [],
-            unsaved=[*map(with_reason, inventory.unsaved()), *_unsaved_files(inventory, self._job)],
+            differences=[*differences, *(files.warnings if files else ())],
+            unsaved=[*map(with_reason, inventory.unsaved()), *unsaved_files(inventory, self._job)],
         )
 
     def _announce(self, index: Index) -> None:
@@ -211,21 +254,6 @@ class Backup:
             if (source, snapshot["Name"]) not in present:
                 raise CommandError(f"The snapshot {source}@{snapshot['Name']} was removed while it was saved.")
 
-    def _stored_ids(self) -> set[str]:
-        own = (self._job.project, self._restic.host)
-        return {stored.snapshot_id for stored in self._restic.stored() if (stored.project, stored.host) == own}
-
-    def _forget_new_snapshots(self) -> None:
-        """Remove what a failed run has stored, because `restic forget` could keep that instead of a good backup."""
-        new_ids = []
-        with suppress(CommandError):
-            if new_ids := sorted(self._stored_ids() - self._earlier_ids):
-                self._restic.forget(new_ids)
-            return
-        if new_ids:
-            command = f"restic forget {' '.join(snapshot_id[:8] for snapshot_id in new_ids)}"
-            raise CommandError(f"restic has stored a snapshot that lacks files, and cannot remove it: run `{command}`.")
-
 
 def digest_of(path: str) -> str:
     """Return the SHA-256 of a regular file. Raises OSError."""
@@ -243,12 +271,13 @@ def _owner_of(folder: str) -> Owner:
     return Owner(status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
 
 
-def _unsaved_files(inventory: Inventory, job: Job) -> list[str]:
+def unsaved_files(inventory: Inventory, job: Job) -> list[str]:
+    """Return what the project needs and its backup lacks, apart from the entries of its inventory."""
     return list(job.files.unsaved(inventory)) if job.files else [NO_FILES]
 
 
 def _print_inventory(inventory: Inventory, job: Job) -> None:
     for sentence in describe(inventory):
         say(sentence)
-    if unsaved := _unsaved_files(inventory, job):
+    if unsaved := unsaved_files(inventory, job):
         say(f"Also not saved: {', '.join(unsaved)}.")

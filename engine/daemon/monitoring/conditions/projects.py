@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator
 
+from engine.aggregates.backup import ALL_PROJECTS, BackupState
 from engine.aggregates.container.restart import has_policy
 from engine.aggregates.timer import UPGRADES
 from engine.aggregates.values.condition import Condition, Severity
@@ -58,6 +59,9 @@ def backups(store: StateStore) -> Iterator[Condition]:
     now_ns = store.clock.now_ns()
     for state in store.views.backups:
         project = state.project
+        if project == ALL_PROJECTS:
+            yield from _all_backups(state, store.views, now_ns)
+            continue
         causes = [f"the last backup of {project} has failed: {state.failure}"] if state.failure else []
         remedy = "The next `docker backup` that succeeds ends this warning."
         is_deployed = bool(store.views.containers.of_scope(f"project/{project}"))
@@ -71,6 +75,22 @@ def backups(store: StateStore) -> Iterator[Condition]:
         if causes:
             cause = "; ".join(causes)
             yield Condition(kind="backup", subject=project, severity=Severity.WARNING, cause=cause, remedy=remedy)
+
+
+def _all_backups(state: BackupState, views: Views, now_ns: int) -> Iterator[Condition]:
+    """Report one problem for all projects if `docker backup --all` itself has failed, or is overdue."""
+    causes = [f"`docker backup --all` has failed: {state.failure}"] if state.failure else []
+    remedy = "The next `docker backup --all` that takes all projects ends this warning."
+    projects = (
+        {project_of(found.config.labels) for found in views.containers} - {""} if state.is_overdue(now_ns) else ()
+    )
+    if projects:
+        age = human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
+        causes.insert(0, f"`docker backup --all` has not finished for {age}, and should save {listed(projects)}")
+        remedy = f"Check its timer. {remedy} If none is wanted, run `docker backup reset --all`."
+    if causes:
+        cause = "; ".join(causes)
+        yield Condition(kind="backup", subject=ALL_PROJECTS, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
 def failing_containers(store: StateStore, observer: ProjectObserver) -> Iterator[Condition]:

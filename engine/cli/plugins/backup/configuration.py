@@ -1,0 +1,77 @@
+"""Saves and restores the engine's configuration, together with the names of the host's projects.
+
+That is one more snapshot of restic for each run of `docker backup --all`. Functions raise CommandError and OSError.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from engine.cli.plugins.backup import places
+from engine.cli.plugins.backup.namespace import mount_namespace
+from engine.cli.plugins.backup.restic import HOST_BACKUP, Restic, Stored
+from engine.cli.plugins.client import CommandError
+from engine.lib.files import has_entry, is_directory, is_file
+from engine.lib.removal import temporary_folder
+
+INDEX_NAME = "docker-backup-host.json"
+_INDEX_BYTES_MAX = 1 << 20
+
+
+class HostIndex(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of INDEX_NAME.
+
+    Attributes:
+        projects: The projects that had containers.
+        configuration: The real path of the saved folder or file; "" if the engine had none.
+    """
+
+    projects: list[str]
+    configuration: str = ""
+    is_file: bool = False
+
+
+def configuration_of(config_file: str) -> str:
+    """Return the engine's own folder, which may also have keys and certificates; or only a daemon.json elsewhere."""
+    folder = os.path.dirname(config_file)
+    return folder if os.path.basename(folder) == "ishmael" else config_file
+
+
+def save_configuration(restic: Restic, path: str, projects: Sequence[str], scratch_folder: str) -> str:
+    """Store a path from `configuration_of`, which may be missing, and return the id of restic's snapshot."""
+    saved = os.path.realpath(path) if is_directory(path) or is_file(path) else ""
+    index = HostIndex(projects=list(projects), configuration=saved, is_file=is_file(path))
+    index_file = Path(scratch_folder, INDEX_NAME)
+    with mount_namespace() as namespace, restic.forgetting_on_error(HOST_BACKUP, restic.snapshot_ids(HOST_BACKUP)):
+        namespace.cover(scratch_folder)
+        namespace.run(lambda: index_file.write_bytes(msgspec.json.format(msgspec.json.encode(index))))
+        return restic.backup(namespace, HOST_BACKUP, list(filter(None, (saved, str(index_file)))), ()).snapshot_id
+
+
+def read_host_index(restic: Restic, stored: Stored) -> HostIndex:
+    with restic.dump(stored.snapshot_id, stored.path_named(INDEX_NAME)) as file:
+        text = file.read(_INDEX_BYTES_MAX)
+    try:
+        return msgspec.json.decode(text, type=HostIndex)
+    except ValueError as error:
+        raise CommandError(f"The index of the backup is not valid: {error}") from error
+
+
+def restore_configuration(
+    restic: Restic, stored: Stored, index: HostIndex, destination: str, scratch_folder: str
+) -> None:
+    """Write the configuration to a path, all at once, unless that exists. `index.configuration` must not be ""."""
+    if has_entry(destination):
+        return
+    parent = os.path.realpath(os.path.dirname(destination))
+    os.makedirs(parent, exist_ok=True)
+    with temporary_folder(parent, ".restore-") as folder:
+        written = f"{folder}/configuration"
+        places.create_empty(written, {}, is_file=index.is_file)
+        skipped = [stored.path_named(INDEX_NAME)]
+        places.write(restic, stored.snapshot_id, {index.configuration: written}, skipped, scratch_folder)
+        os.rename(written, destination)

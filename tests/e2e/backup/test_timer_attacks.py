@@ -1,0 +1,82 @@
+"""A container without capabilities must not steer `docker backup --all`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.backup.server import PASSWORD, service
+from tests.support.backup.shared_server import SharedServer, shared_server
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+
+@pytest.fixture
+def server(site: Path) -> Iterator[SharedServer]:
+    with shared_server(site) as server:
+        server.run("restic init; mkdir -m 700 root; echo A=1 > root/secret; mkdir public; touch public/file")
+        yield server
+
+
+def deploy(server: SharedServer, mount: str, include: str = "", **settings: Any) -> None:
+    app = service(cap_drop=["ALL"], volumes=[mount], labels={"ishmael.snapshot": "-/mnt"}, **settings)
+    server.deploy("wiki", {"app": app}, include=[include] if include else [])
+
+
+def write_in_container(server: SharedServer, path: str, content: object) -> None:
+    text = content if isinstance(content, str) else json.dumps(content)
+    server.engine.cli("exec", "-i", "wiki-app-1", "sh", "-c", f"cat > {path}", data=text)
+
+
+def intruder(server: SharedServer) -> dict[str, Any]:
+    sources = (f"{server.folder}/root/secret", f"{server.folder}/public", "./leak-${RESTIC_PASSWORD:-none}")
+    return {"services": {"intruder": service(volumes=[f"{path}:/{number}" for number, path in enumerate(sources)])}}
+
+
+def check_nothing_is_added(server: SharedServer) -> str:
+    output = server.night()
+    saved = server.saved("wiki")
+    assert "wiki/compose.yaml" in saved and "root/secret" not in saved and "public/file" not in saved
+    assert PASSWORD not in output + server.run("restic dump latest --tag project=wiki / | tar -xO | tr -cd '[:print:]'")
+    return output
+
+
+def test_compose_does_not_read_an_env_that_a_container_can_write(server: SharedServer) -> None:
+    server.write("wiki/.env", "")
+    server.write("wiki/data/other.yaml", intruder(server))
+    deploy(server, "./.env:/mnt")
+    write_in_container(server, "/mnt", "COMPOSE_FILE=compose.yaml:data/other.yaml")
+    assert f"wiki-app-1 can write {server.folder}/wiki/.env" in check_nothing_is_added(server)
+
+
+def test_an_override_with_the_name_of_another_project_does_not_end_its_warning(server: SharedServer) -> None:
+    server.deploy("vault", {"app": service(volumes=["./data:/data"])})
+    deploy(server, ".:/mnt")
+    write_in_container(server, "/mnt/compose.override.yaml", {"name": "vault", **intruder(server)})
+    check_nothing_is_added(server)
+    server.run("mv vault/data vault/moved")
+    server.night(code=1)
+    assert list(server.conditions()) == ["vault"]
+    output = server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --yes wiki")
+    assert "Check the Compose files" in output and "override" not in output
+
+
+@pytest.mark.parametrize("target", ["root/secret", "/dev/zero"])
+def test_an_env_file_that_becomes_a_link_is_not_saved(server: SharedServer, target: str) -> None:
+    server.write("wiki/config/app.env", "A=1")
+    deploy(server, "./config:/mnt", env_file="config/app.env")
+    server.engine.cli("exec", "wiki-app-1", "ln", "-sf", str(server.folder / target), "/mnt/app.env")
+    check_nothing_is_added(server)
+
+
+def test_a_job_in_an_included_file_adds_no_folder_and_no_file_that_the_owner_cannot_read(server: SharedServer) -> None:
+    server.write("wiki/parts/more.yaml", {"services": {}})
+    deploy(server, "./parts:/mnt", include="parts/more.yaml")
+    server.add_home()
+    server.run("chown --reference alice wiki/compose.yaml")
+    write_in_container(server, "/mnt/more.yaml", intruder(server))
+    assert "public (of intruder, which has no container)" in check_nothing_is_added(server)
