@@ -41,6 +41,10 @@ FILES = {
     f"{HOME}/lifecycle": "deploy/lifecycle",
     "lib/systemd/system/ishmael.service": "deploy/ishmael.service",
     "lib/systemd/system/ishmael.socket": "deploy/ishmael.socket",
+    "lib/systemd/system/ishmael-backup.service": "deploy/ishmael-backup.service",
+    "lib/systemd/system/ishmael-backup.timer": "deploy/ishmael-backup.timer",
+    "lib/systemd/system/ishmael-update.service": "deploy/ishmael-update.service",
+    "lib/systemd/system/ishmael-update.timer": "deploy/ishmael-update.timer",
     "lib/systemd/user/ishmael.service": "deploy/ishmael-user.service",
     "share/bash-completion/completions/ishmaeld": "deploy/ishmaeld.bash",
     "share/bash-completion/completions/replay": "replay/completion/replay.bash",
@@ -51,7 +55,6 @@ FILES = {
     "share/doc/ishmael/NOTICE": "NOTICE",
     "share/doc/ishmael/grafana.json": "deploy/grafana.json",
     "share/doc/ishmael/alerts.yml": "deploy/alerts.yml",
-    **{f"share/doc/ishmael/{unit.name}": f"deploy/{unit.name}" for unit in (ROOT / "deploy").glob("ishmael-*@.*")},
     **{
         f"share/doc/ishmael/{page.relative_to(ROOT / 'docs')}": str(page.relative_to(ROOT))
         for page in (ROOT / "docs").rglob("*")

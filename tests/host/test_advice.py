@@ -155,9 +155,7 @@ def test_after_an_update_and_the_way_back_docker_runs_the_newer_image(host: Syst
     make_image(1)
     host.out("cd /srv/shop; docker compose up -d; docker compose exec app sh -c 'seq 100 >/data/rows'")
     assert """Ishmael gets Docker's log-opts, {"max-size": "50m"}""" in host.out("ishmaeld migrate")
-    host.out(
-        "cp /usr/share/doc/ishmael/ishmael-update@.* /etc/systemd/system; systemctl enable ishmael-update@shop.timer"
-    )
+    host.out("systemctl enable ishmael-update.timer")
     host.out("docker run -d --init --name other app sleep 9999")
     make_image(2)
     host.out("cd /srv/shop; docker compose up -d; docker compose exec app sh -c 'seq 100 >>/data/rows'")
@@ -171,5 +169,5 @@ def test_after_an_update_and_the_way_back_docker_runs_the_newer_image(host: Syst
     assert host.out("docker exec shop-app-1 sh -c 'cat /version; wc -l </data/rows'").split() == ["2", "200"]
     (former,) = re.findall(r"image app:latest: Docker's former one is now (\S+)", output)
     assert host.out(f"docker run --rm {former} cat /version; docker run --rm app:1 cat /version").split() == ["1", "1"]
-    assert host.run("systemctl is-enabled ishmael-update@shop.timer").stdout == "disabled\n"
+    assert host.run("systemctl is-enabled ishmael-update.timer").stdout == "disabled\n"
     assert host.out("find /var/lib/ishmael -name 'migration*'") == ""

@@ -1,4 +1,4 @@
-"""The guide "Back up a Compose project", with the command of its unit in deploy/."""
+"""The guide "Back up Compose projects", with the command of its unit in deploy/."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_backup_brings_a_project_back_after_its_tag_has_moved(
     monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("OPTIONS", "")
     replace = {
-        "systemctl start ishmael-backup@wiki.service": as_script("ishmael-backup@.service"),
+        "systemctl start ishmael-backup.service": as_script("ishmael-backup.service"),
         "sftp:backup@example.com:server": tmp_path / "repository",
         "registry.example.com": f"127.0.0.1:{PORT}",
         "/etc/restic": tmp_path / "restic",
@@ -35,8 +35,11 @@ def test_a_backup_brings_a_project_back_after_its_tag_has_moved(
         with running_engine() as old, standing_in(old.name), running_registry(tmp_path / "hub", port=PORT) as registry:
             install_clients(old)
             publish(registry, "1.0", f"[ -e /config/pages ] || echo A whale > /media/logo; {GOOD}")
-            nightly = ("Back up every night", "Delete old backups")
-            guide.run(old, "Set up restic", "Make a backup", *nightly, "Get one file back")
+            for sections in (
+                ("Set up restic", "Make a backup", "Delete old backups"),
+                ("Back up every night", "Get one file back"),
+            ):
+                guide.run(old, *sections)
             image_id = old.json("/containers/wiki-wiki-1/json")["Image"]
             publish(registry, "2.0", "exit 1")
         shutil.move(tmp_path / "wiki", tmp_path / "lost")

@@ -24,12 +24,12 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
     with running_engine(*waits) as engine, standing_in(engine.name), running_registry(tmp_path / "hub") as registry:
         install_clients(engine)
 
-        def run_timer(options: str = "", exit_code: int = 0) -> str:
-            script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
+        def run_timer(options: str = "") -> str:
+            script = as_script("ishmael-update.service").replace("/etc/ishmael", str(tmp_path))
             path = f"{Path(tool('docker')).parent}:{os.environ['PATH']}"
             environment = engine.environment | {"OPTIONS": options, "PATH": path}
             done = subprocess.run(["bash", "-ec", f"{script} 2>&1"], env=environment, text=True, stdout=subprocess.PIPE)
-            assert done.returncode == exit_code, done.stdout
+            assert done.returncode == 0, done.stdout
             return done.stdout
 
         replace = {"registry.example.com": registry.address, "/srv/wiki": folder}
@@ -39,6 +39,8 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             first = engine.json("/containers/wiki-wiki-1/json")["Id"]
             assert "No container of the Compose project wiki has failed." in engine.out("why", "wiki")
             assert "no object named" in engine.replay("show", "wiki").stderr
+            assert "no `docker upgrade` of it is recorded" in run_timer()
+            engine.cli("upgrade", "-f", f"{folder}/compose.yaml")
             publish(registry, "1.1", GOOD)
             assert "A run would update wiki" in run_timer("--dry-run")
             assert "is too young" in run_timer("--min-age 3d")
@@ -48,7 +50,7 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             explanation = engine.out("why", "wiki")
             assert re.search(rf"last output +cannot migrate.*snapshot +{folder}/config.*held back", explanation, re.S)
             assert "the engine rolled wiki back with its data" in engine.out("why", "wiki-wiki-1")
-            assert "was rolled back before" in run_timer("--timeout 1h", 1)
+            assert "was rolled back before" in run_timer()
             guide.run(engine, "Go back later", "Update every night")
         assert engine.json("/containers/wiki-wiki-1/json")["Id"] == first
         assert engine.replay("verify").returncode == 0

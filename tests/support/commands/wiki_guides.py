@@ -15,12 +15,11 @@ BAD = "echo damaged > /config/pages; echo cannot migrate; exit 1"
 
 
 def as_script(unit: str) -> str:
-    """Return what systemd would run for the instance `wiki` of a unit, without its optional files."""
-    prefixes = {"WorkingDirectory": "cd ", "EnvironmentFile": "set -a; . ", "ExecStart": ""}
-    text = (ROOT / "deploy" / unit).read_text().replace("%i", "wiki").replace("\\\n", " ").replace("$$", "$")
-    settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
-    required = ((key, value) for key, value in settings if key in prefixes and not value.startswith("-"))
-    return "(" + "; ".join(prefixes[key] + value for key, value in required) + ")"
+    """Return what systemd would run for a unit. Files with variables may be missing."""
+    templates = {"EnvironmentFile": "[ ! -e {0} ] || . {0}", "ExecStart": "{0}", "ExecStartPost": "{0}"}
+    text = (ROOT / "deploy" / unit).read_text().replace("\\\n", " ").replace("$$", "$")
+    settings = re.findall(r"^(\w+)=-?(.*)", text, re.MULTILINE)
+    return f"(set -a; {'; '.join(templates[key].format(value) for key, value in settings if key in templates)})"
 
 
 def publish(registry: TestRegistry, version: str, command: str) -> None:
