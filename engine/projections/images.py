@@ -20,7 +20,7 @@ from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.image.manifest import ABSENT, ManifestState
 from engine.aggregates.image.name import ImageNameState
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
-from engine.aggregates.values.image.platform import Platform, entry_rank, fallbacks, rank, with_stated_variant
+from engine.aggregates.values.image.platform import Platform, effective_platform, entry_rank, fallbacks, rank
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target, image_alone
 from engine.lib.errors import Reason, Rejected
@@ -43,7 +43,7 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         index: The target, if it is an index.
         manifest: The image's manifest there; None for an image alone.
-        platform: The image's platform, with the variant that the index states.
+        platform: The image's platform, with the architecture and the variant that the index states.
         stated: The platform for which the index lists it, if any.
         name: The canonical name that has the target; "" if the user has given an id or a digest.
     """
@@ -283,7 +283,7 @@ class Images(_Part[ImageState]):
                 continue
             assert image.platform is not None, "an image that is there has a platform"
             manifest, stated = self._manifests.get(entry.digest), entry.platform
-            platform = with_stated_variant(image.platform, stated)
+            platform = effective_platform(image.platform, stated)
             way = Resolved(target=target, index=index, manifest=manifest, image=image, platform=platform, stated=stated)
             choices.append(way)
         return choices

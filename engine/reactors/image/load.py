@@ -25,7 +25,7 @@ from engine.aggregates.values.image.manifest import (
     parse_image_config,
     parse_manifest,
 )
-from engine.aggregates.values.image.platform import Platform, fallbacks, with_stated_variant
+from engine.aggregates.values.image.platform import Platform, effective_platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import Documents, StoredManifest
 from engine.drivers.interfaces.storage import LoadedImage, StoredLayer, chunks_of
@@ -132,7 +132,7 @@ class ImageLoader:
             config = parse_image_config(await self._blobs.read(image.config.digest))
             documents = await self._documents(image)
             stated = _stated_platform(image, documents)
-            platform = with_stated_variant(config.platform, stated)
+            platform = effective_platform(config.platform, stated)
             blobs = [layer.blob for layer in image.layers]
             layers = await self._unpack_layers(
                 config, blobs, hold, transfer, ignore_progress if request.quiet else emit

@@ -37,7 +37,7 @@ from engine.aggregates.values.image.manifest import (
     parse_image_config,
     parse_manifest,
 )
-from engine.aggregates.values.image.platform import Platform, fallbacks, with_stated_variant
+from engine.aggregates.values.image.platform import Platform, effective_platform, fallbacks
 from engine.aggregates.values.image.reference import TAG, Reference
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, StoredManifest
 from engine.drivers.interfaces.registry import RemoteManifest
@@ -378,7 +378,7 @@ class ImagePuller:
 
 def _mismatch(request: PullRequest, own: Platform, stated: Platform | None) -> str:
     """Return a message if an image is not for the requested platform, and otherwise ""."""
-    platform = with_stated_variant(own, stated)
+    platform = effective_platform(own, stated)
     if request.platform is None or request.is_preferred or platform.normalized in fallbacks(request.platform):
         return ""
     return (

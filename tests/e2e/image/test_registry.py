@@ -244,7 +244,7 @@ def test_the_index_decides_what_a_digest_runs_whatever_else_is_here(tmp_path: Pa
         engine.cli("pull", name)
         for arguments in ((name,), (digest,), (f"--platform={PLATFORM}", name), (f"--platform={PLATFORM}", digest)):
             assert engine.out("run", "--rm", "--pull=never", *arguments) == "listed"
-        assert engine.cli("run", "--rm", "--platform=linux/s390x", name, check=False).returncode
+        assert engine.out("run", "--rm", "--platform=linux/s390x", name) == "other"
 
         engine.cli("tag", name, "saved")
         engine.cli("save", "-o", str(tmp_path / "saved.tar"), "saved")

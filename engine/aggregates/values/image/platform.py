@@ -119,15 +119,18 @@ def entry_rank(stated: Platform | None, own: Platform | None, wanted: Platform, 
     return rank(stated, wanted)
 
 
-def with_stated_variant(own: Platform, stated: Platform | None) -> Platform:
-    """Return an image's platform with the CPU variant, such as `v7`, taken from the image's entry in an index.
+def effective_platform(own: Platform, stated: Platform | None) -> Platform:
+    """Return an image's platform, with the architecture and the CPU variant of the image's entry in an index.
 
-    `own` comes from the image's configuration, and `stated` from the index. Often only the index distinguishes arm/v6
-    from arm/v7. `own` is unchanged if the index states no variant, or another architecture.
+    `own` comes from the image's configuration, and `stated` from the index. A cross-built image often has the builder's
+    architecture in its configuration, and often only the index distinguishes arm/v6 from arm/v7. An entry for another
+    operating system is ignored. Source: moby daemon/images/image.go manifestMatchesPlatform.
     """
-    if stated is None or not stated.variant or stated.architecture != own.architecture:
+    if stated is None or stated.normalized.os != own.normalized.os:
         return own
-    return msgspec.structs.replace(own, variant=stated.variant)
+    if stated.architecture == own.architecture and not stated.variant:
+        return own
+    return msgspec.structs.replace(stated, os=own.os)
 
 
 def _level(variant: str) -> int:

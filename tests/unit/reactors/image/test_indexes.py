@@ -144,6 +144,23 @@ async def test_a_complete_index_is_pushed_with_all_its_images(tmp_path: Path) ->
         assert f"{REPOSITORY}@{index}" in inspected["RepoDigests"]
 
 
+async def test_an_image_is_for_the_architecture_that_its_index_states(tmp_path: Path) -> None:
+    """A cross-built image often names the builder's architecture, as those of etcd and kube-state-metrics have."""
+    registry = MemoryRegistry()
+    cross_built = on(ARCHITECTURE, BASE)
+    registry.push_index(NAME, "latest", {PLATFORM: NATIVE, OTHER_PLATFORM: cross_built})
+    registry.push_index(NAME, "own", {PLATFORM: cross_built})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={FOREIGN_QUERY}")
+        assert inspected["Id"] == cross_built.image_id
+        assert (await engine.ask("GET", "/images/multi/json"))[1]["Id"] == NATIVE.image_id
+        await engine.lines("POST", pull("multi", "own"))
+        assert (await engine.ask("GET", "/images/multi:own/json"))[1]["Id"] == cross_built.image_id
+        status, _ = await engine.ask("GET", f"/images/multi:own/json?platform={FOREIGN_QUERY}")
+        assert status == 404, "an index speaks only for its own names"
+
+
 async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path) -> None:
     """The image for the host, or for the requested platform."""
     registry = MemoryRegistry()
