@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from tests.support.servers.systemd_host import SystemdHost, running_host
 
 pytestmark = MARKS
 PORT = 5000
+IMAGE = f"127.0.0.1:{PORT}/wiki"
 COMMANDS_MAX = 6
 SERVE = "[ -e /data/rows ] || seq 100 >/data/rows; exec sleep 9999"
 PROJECTS = {
@@ -51,8 +53,8 @@ def registry_of(host: SystemdHost, folder: Path) -> Iterator[TestRegistry]:
         yield registry
 
 
-def compose_file(source: str, *, has_job: bool = False) -> str:
-    app = {"image": f"127.0.0.1:{PORT}/wiki", "init": True, "restart": "unless-stopped", "volumes": [f"{source}:/data"]}
+def compose_file(source: str, image: str = IMAGE, *, has_job: bool = False) -> str:
+    app = {"image": image, "init": True, "restart": "unless-stopped", "volumes": [f"{source}:/data"]}
     job = {"job": {"image": app["image"], "command": "true"}} if has_job else {}
     return json.dumps({"services": {"app": app, **job}, "volumes": {"data": {}}})
 
@@ -63,13 +65,11 @@ def in_project(host: SystemdHost, project: str, command: str, words: str = "") -
     return host.out(f"cd {folder}; docker {command} {files} {words}", user)
 
 
-def deploy_from_container(host: SystemdHost) -> None:
+def deploy_from_container(host: SystemdHost, image: str = IMAGE) -> None:
     """Run the host's own Compose in a container, as Portainer runs its own."""
     script = "mkdir -p /stacks/1; cd /stacks/1; cat >compose.yaml; /usr/bin/docker compose -p managed up -d"
     mounts = "-v /usr:/usr:ro -v /usr/lib:/lib:ro -v /usr/lib64:/lib64:ro -v /run/docker.sock:/var/run/docker.sock"
-    host.out(
-        f"echo '{compose_file('data')}' | docker run -i --rm {mounts} 127.0.0.1:{PORT}/wiki /bin/sh -ec '{script}'"
-    )
+    host.out(f"echo '{compose_file('data', image)}' | docker run -i --rm {mounts} {IMAGE} /bin/sh -ec '{script}'")
 
 
 def follow(host: SystemdHost, page: str, *sections: str) -> int:
@@ -140,12 +140,15 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
     with host_with_engine() as new, registry_of(new, tmp_path / "registry"):
         for path in ("mnt/repository", "etc/restic"):
             shutil.copytree(tmp_path / path, new.root / path)
-        output = new.out("set -a; . /etc/restic/environment; docker backup restore --all --yes")
+        done = new.run("set -a; . /etc/restic/environment; docker backup restore --all --yes")
+        output = done.stdout
+        (digest,) = re.findall(r"replace it by (\S+)\. ", output)  # Nothing has updated the managed project.
+        assert done.returncode == 1
         commands = output.partition("Start them with:\n")[2].splitlines()
         assert len(commands) == len(PROJECTS)
         for command in commands:
             new.out(command)
-        deploy_from_container(new)
+        deploy_from_container(new, digest)
         for project in (*PROJECTS, MANAGED):
             assert new.out(f"docker exec {project}-app-1 cat /data/rows").split()[99:] == ["100", project]
         assert (versions(new), new.out("docker exec shop-app-1 printenv AUTH")) == ({"3"}, "on")

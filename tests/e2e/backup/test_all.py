@@ -93,7 +93,7 @@ def test_a_restore_goes_on_past_a_refused_project_and_a_tag_with_two_images(site
         assert [command.split()[1] for command in start_commands(output)] == [f"{site}/first"]
         assert "data comes from the backup of writer, which is not restored" in output
         assert new.run("ls writer") == "notes\n"
-        (digest,) = re.findall(r"replace it by (\S+)\.", output)
+        (digest,) = re.findall(r"replace it by (\S+)\. ", output)
         new.run(f"""sed -i 's/"image": "app"/"image": "{digest}"/' second/compose.yaml; mv writer aside""")
         new.run("\n".join(start_commands(new.run(RESTORE))))
         assert [read(new, project, "/version") for project in ("first", "second")] == [["first"], ["second"]]

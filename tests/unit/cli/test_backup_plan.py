@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from engine.cli.plugins.backup.index import Deployment, Index, SavedVolume
+from engine.cli.plugins.backup.index import Deployment, Image, Index, SavedVolume
 from engine.cli.plugins.backup.paths import exclusions
 from engine.cli.plugins.backup.plan import (
     Choices,
@@ -18,6 +18,7 @@ from engine.cli.plugins.backup.plan import (
     plan_restore,
     share_out,
 )
+from engine.cli.plugins.backup.restore_all import in_order_of_names
 from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Kind, Label, Mount, Purpose
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify
@@ -169,3 +170,9 @@ def test_patterns_open_the_way_to_a_wanted_path_inside_a_skipped_one() -> None:
         r"/a/\[kept]/b/c/cache",
         r"/a/log\*",
     ]
+
+
+def test_a_name_goes_to_the_image_that_most_projects_ran() -> None:
+    ids = {"stale": "1", "wiki": "2", "shop": "2"}
+    images = {name: [Image(image_id=key, names=["redis"], digest="", platform="")] for name, key in ids.items()}
+    assert in_order_of_names(images) == ["wiki", "shop", "stale"]

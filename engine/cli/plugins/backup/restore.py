@@ -379,7 +379,7 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 def _advice_for_taken(image: Image, name: str) -> str:
     remedy = f"In the Compose file, replace it by {image.digest or image.image_id}"
-    return f"The name {name} means another image here. {remedy}."
+    return f"The name {name} means another image here. {remedy}. To get updates again, put the name back later."
 
 
 def _about_image_name(client: Client, name: str, image_id: str) -> str:

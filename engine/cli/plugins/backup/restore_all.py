@@ -6,6 +6,7 @@ All that exists is examined before the first write, so the restore of one projec
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -56,6 +57,17 @@ def select_backups(stored: Sequence[Stored], last_run: Stored, projects: Sequenc
     restored = [backup for backup in backups if backup.project in projects or backup.time > last_run.time]
     removed = [backup for backup in backups if backup not in restored]
     return Selection(restored, removed, sorted(set(projects).difference(newest)))
+
+
+def in_order_of_names(images: Mapping[str, Sequence[Image]]) -> list[str]:
+    """Sort projects so that a name which meant several images goes to the one that most of them ran. Pure."""
+    users = Counter((name, image.image_id) for found in images.values() for image in found for name in image.names)
+    winners = {name: image_id for (name, image_id), _ in reversed(users.most_common())}
+
+    def needs_other_image(project: str) -> bool:
+        return any(winners[name] != image.image_id for image in images[project] for name in image.names)
+
+    return sorted(images, key=needs_other_image)
 
 
 class HostRestore:
@@ -141,10 +153,10 @@ class HostRestore:
     def _write(self, restores: Mapping[str, Restore], plans: Mapping[str, RestorePlan]) -> dict[str, list[Image]]:
         """Return the images that each restored project lacks."""
         missing_images = {}
-        for project, plan in plans.items():
+        for project in in_order_of_names({project: restores[project].index.images for project in plans}):
             with self._containing(project):
                 say(f"Project {project}:")
-                restore = restores[project]
+                restore, plan = restores[project], plans[project]
                 missing_images[project] = restore.write_images() if plan.refusals else restore.write(plan)
         return missing_images
 
@@ -156,6 +168,7 @@ class HostRestore:
     ) -> int:
         """Say how to start each project, or why it must not be started yet."""
         commands, problem_count = [], 0
+        redeploy = "Deploy it as you did before, under the same name."
         for project, images in missing_images.items():
             restore = restores[project]
             start = restore.check(plans[project], images)
@@ -165,15 +178,13 @@ class HostRestore:
             if problems:
                 problem_count += 1
                 say(f"The files and data of {project} are restored, but do not start it yet.")
-                for problem in (
-                    *problems,
-                    "When that is mended, run this command again. It then says how to start it.",
-                ):
+                last_line = "Then run this command again, which says how to start it." if start.command else redeploy
+                for problem in (*problems, last_line):
                     say(f"  {problem}")
             elif start.command:
                 commands.append(start.command)
             else:
-                say(f"{project} is restored without Compose files. Deploy it as you did before, under the same name.")
+                say(f"{project} is restored without Compose files. {redeploy}")
         self._print_failures("is not restored")
         if commands:
             say("These projects are restored. Start them with:")
