@@ -151,5 +151,5 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
         deploy_from_container(new, digest)
         for project in (*PROJECTS, MANAGED):
             assert new.out(f"docker exec {project}-app-1 cat /data/rows").split()[99:] == ["100", project]
-        assert (versions(new), new.out("docker exec shop-app-1 printenv AUTH")) == ({"3"}, "on")
+        assert (versions(new), new.out("docker exec shop-app-1 sh -c 'echo $AUTH'")) == ({"3"}, "on")
         assert "--keep-last" in new.out("cat /etc/ishmael.restored-*/backup.env")
