@@ -64,6 +64,7 @@ bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 25 minute
 
 docs: setup ## Generate the reference, and build the site in build/site
 	$(BIN)/python -m scripts.reference.actions
+	$(BIN)/python -m scripts.reference.address
 	$(BIN)/python -m scripts.reference.commands
 	$(BIN)/python -m scripts.reference.differences
 	$(BIN)/python -m scripts.reference.events

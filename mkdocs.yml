@@ -148,6 +148,7 @@ nav:
       - internals/tutorial.md
       - Decisions: internals/decisions/index.md
       - internals/releasing.md
+      - internals/publishing.md
       - Core:
           - internals/design/log.md
           - internals/design/api.md

@@ -28,6 +28,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from engine.version import ENGINE_VERSION
+from scripts.reference.address import ADDRESS
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -192,6 +193,9 @@ def deb(scratch: Path, output: Path, python: str, versions: Sequence[str], archi
         values["SIZE"] = subprocess.check_output(["du", "-sk", "--apparent-size", tree / "usr"], text=True).split()[0]
         for source in (ROOT / "deploy/debian").iterdir():
             _copy(source, tree / "DEBIAN" / source.name, values)
+        if ADDRESS:
+            with (tree / "DEBIAN/control").open("a") as control:
+                control.write(f"Homepage: {ADDRESS}/\n")
         _progress("Compressing the Debian package")
         subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
 

@@ -3,6 +3,16 @@
 from __future__ import annotations
 
 import re
+import tomllib
+from collections.abc import MutableMapping
+from pathlib import Path
+
+
+def on_config(config: MutableMapping[str, object]) -> None:
+    """Give the site the project's address, if it has one."""
+    settings = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
+    if address := settings["tool"]["ishmael"]["address"]:
+        config["site_url"] = f"{address.rstrip('/')}/"
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:

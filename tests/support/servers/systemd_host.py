@@ -27,7 +27,7 @@ from tests.support.images import write_docker_archive
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ishmael-host"
 PACKAGES = """systemd-sysv dbus dbus-user-session libpam-systemd procps iproute2 iptables nftables netbase curl tini
-    python3.13 uidmap slirp4netns sudo docker.io docker-cli docker-compose restic""".split()
+    python3.13 uidmap slirp4netns sudo docker.io docker-cli docker-compose restic ca-certificates""".split()
 COMMAND_S = 30 * DEADLINE_S
 """An installation compiles the package, and a shutdown waits for slow containers."""
 ENVIRONMENT = (
