@@ -8,11 +8,26 @@ permissions:
   contents: read
 
 jobs:
+  # These only report, because they include hosts and versions of Python that are merely expected to work.
   checks:
     uses: ./.github/workflows/checks.yml
 
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Prepare the host
+        # Rootless engines need user namespaces and a checkout that other users can read.
+        run: |
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+          chmod o+x "$HOME"
+      - run: sudo make test
+
   release:
-    needs: checks
+    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -47,6 +62,19 @@ jobs:
         run: |
           (cd dist && sha256sum -- *) > SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md dist/* SHA256SUMS
+        env:
+          GH_TOKEN: ${{ github.token }}
+
+  site:
+    needs: release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    permissions:
+      actions: write
+    steps:
+      # By default, Pages accepts deployments only from the main branch.
+      - name: Deploy the site again, with the new packages in its apt repository
+        run: gh workflow run docs.yml --repo "$GITHUB_REPOSITORY" --ref main
         env:
           GH_TOKEN: ${{ github.token }}
 

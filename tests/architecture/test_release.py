@@ -11,12 +11,27 @@ import pytest
 from engine.version import ENGINE_VERSION
 from scripts.package import bill_of_materials
 from scripts.pythons import PYTHONS
+from scripts.reference.address import ADDRESS, GUIDE, install_guide
 from scripts.release_notes import CHANGELOG, release_notes
 from tests.architecture.imports import ROOT
 
 
 def test_the_current_version_has_release_notes() -> None:
-    assert release_notes(f"v{ENGINE_VERSION}")
+    introduction, _, changes = release_notes(f"v{ENGINE_VERSION}").partition("### What is new")
+    assert introduction.startswith("Ishmael is a container engine") and "\n- " in changes
+
+
+def test_the_install_guide_has_the_address_of_the_project() -> None:
+    assert GUIDE.read_text() == install_guide(ADDRESS), "run `make docs`"
+    assert "https://example.org/apt " in install_guide("https://example.org")
+
+
+def test_the_apt_repository_has_a_suite_for_each_python() -> None:
+    assert re.findall(r"\w=(3\.\d+)", (ROOT / "scripts/apt-repository.sh").read_text()) == PYTHONS
+
+
+def test_the_steps_of_the_owner_fit_on_a_short_page() -> None:
+    assert len((ROOT / "docs/internals/publishing.md").read_text().split()) <= 300
 
 
 def test_a_tag_of_another_version_is_refused() -> None:
