@@ -7,6 +7,7 @@ and the next one is compared with that.
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -69,12 +70,12 @@ def find_redirect(
 
 
 def escaping_link(links: Sequence[Symlink], writers: Iterable[Writer]) -> tuple[Symlink, str] | None:
-    """Return a link that lies where a container can write and leads to where it cannot, with that container's name."""
+    """Return a link that lies in a folder which a container can write, and leads out, with that container's name."""
     if not links:
         return None
     for writer in writers:
         for link in links:
-            if writer.can_write(link.path) and not writer.can_write(link.target):
+            if writer.can_write(posixpath.dirname(link.path)) and not writer.can_write(link.target):
                 return link, writer.name
     return None
 

@@ -52,6 +52,14 @@ def test_a_restart_refuses_a_link_that_a_container_has_made(engine: Engine, host
     assert read(engine, "web", "/media/file") == "private"
 
 
+def test_the_owner_can_move_a_bound_folder_and_leave_a_link(engine: Engine, host: Path) -> None:
+    run(engine, "web", f"{host}/data:/data")
+    engine.cli("stop", "web")
+    (host / "data").symlink_to((host / "data").rename(host / "larger-disk"))
+    engine.cli("start", "web")
+    assert read(engine, "web", "/data/media/file") == "data/media"
+
+
 def test_another_container_cannot_redirect_a_bind_or_have_a_folder_created(engine: Engine, host: Path) -> None:
     run(engine, "web", f"{host}/data/media/cache:/cache:ro")
     run(engine, "files", f"{host}/data:/data")
