@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Iterable, Mapping
+import shlex
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import count
 
@@ -18,11 +19,14 @@ from engine.aggregates.values.volume.secrets import is_bind
 from engine.aggregates.volume import NAME_BYTES_MAX, CreateVolume, VolumeState
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
+from engine.lib.printable import printable
 from engine.planning.transactions import volume_names
 from engine.projections.views import Views
 
 FROM_OPTION = "from"
 """The option of the driver `local` that makes a clone."""
+
+_COMPANIONS_MAX = 4
 
 
 def check_snapshot_label(labels: Mapping[str, str]) -> None:
@@ -229,3 +233,18 @@ def _data_of_container(name: str, views: Views) -> list[Data]:
         hint = f"a folder needs a slash, as in ./{name}, and a project needs --project"
         raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}; {hint}") from error
     return [*map(Volume, volume_names(container.mounts)), *included_folders(container, views)]
+
+
+def about_companions(state: ContainerState, file: str, companions: Sequence[str]) -> str:
+    """Return why a bound file alone is not a container's data, with the remedy. All paths are those in the container.
+
+    The remedy does not bind the file's own folder, because that may also have the program, which would then never be
+    updated.
+    """
+    paths = sorted(companions)[:_COMPANIONS_MAX]
+    copy = f'for file in {shlex.join([file, *paths])}; do docker cp -a "{state.name}:$file" NEW_FOLDER/; done'
+    return printable(
+        f"{state.name} also writes {', '.join(paths)}, which only the container has. Bind a folder instead of the file: "
+        f"stop {state.name}, make a folder that it can write, and run `{copy}`, which may find only the first file. "
+        "Mount that folder at a new path, point the program to the file there, and run `docker compose up -d`"
+    )

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.upgrade import Omission
+from engine.aggregates.values.volume.folders import Folder, is_within
 from engine.drivers.interfaces.host import MountChange, ProcessTable
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
 from engine.eventlog.store import StateStore
 from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method, Mount, Purpose
 from engine.lib.clock import SECOND_NS
+from engine.lib.errors import DriverError, Rejected
 from engine.operations.container.files import ContainerFiles
 from engine.planning.project.inventory import data_of
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.project.refusals import refusal
+from engine.planning.snapshot import about_companions
 
 _UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
+_JOURNAL_SUFFIXES = ("-wal", ".wal", "-journal")
 
 
 class MountChecks:
@@ -50,6 +56,23 @@ class MountChecks:
                     found.append(refusal(f"source {entry.source}", *problem))
                     break
         return found
+
+    async def find_journal(self, mounts: Sequence[Mount]) -> str:
+        """Return why a single file alone is not the data of a stopped container, with the remedy; "" if it is.
+
+        A database that was not closed leaves its latest rows in a journal beside its file. Without a process that has
+        it open, only its name tells a journal from a leftover such as `config.json.bak`.
+        """
+        for mount in mounts:
+            state = self._store.views.containers.get(mount.container_id)
+            if state is None or state.alive or not (mount.is_writable and state.has_been_started):
+                continue
+            for path in (mount.path + suffix for suffix in _JOURNAL_SUFFIXES):
+                if not any(is_within(Folder(path), Folder(point.destination)) for point in state.mounts):
+                    with suppress(Rejected, DriverError):
+                        if (await self._container_files.stat(state.container_id, path)).size:
+                            return about_companions(state, mount.path, [path])
+        return ""
 
     async def _problem(
         self, inventory: Inventory, entry: Entry, mount: Mount, state: ContainerState

@@ -134,9 +134,9 @@ class ProjectSurveyor:
             if found.kind is Kind.VOLUME:
                 finder.sources[source] = found._replace(exists=views.volumes.get(source) is not None)
             elif found.kind is Kind.FILE and found.zone is not Zone.NO_DATA and _is_written(found.mounts):
-                finder.sources[source] = found._replace(
-                    companion=await self._snapshots.find_companion(SingleFile(source))
-                )
+                companion = await self._snapshots.find_companion(SingleFile(source))
+                companion = companion or await self._mount_checks.find_journal(found.mounts)
+                finder.sources[source] = found._replace(companion=companion)
         facts = ProjectFacts(request.project, request.purpose, tuple(request.services), finder.sources)
         if request.purpose is not Purpose.UPGRADE:
             mounted = {point.name for state in containers for point in state.mounts}  # Some stand for folders.

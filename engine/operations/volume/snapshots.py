@@ -61,6 +61,7 @@ from engine.lib.printable import printable
 from engine.operations.volume.restores import InPlaceRestore, Restore, Sizes, SwapRestore
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import (
+    about_companions,
     check_own_files,
     check_snapshot_name,
     data_in,
@@ -207,15 +208,14 @@ class SnapshotOperations:
                     continue
                 shared = [Folder(other.destination) for other in state.mounts if source_of(other, views)]
                 pids = await self._meter.processes(state.container_id)
-                for path in await self._processes.files_being_written(pids, point.destination):
-                    folder = posixpath.dirname(point.destination)
-                    is_shared = any(is_within(Folder(path), destination) for destination in shared)
-                    if posixpath.dirname(path) == folder and not is_shared:
-                        return printable(
-                            f"{state.name} also writes {path}, which is only in the container. Bind the folder instead "
-                            f"of the file: stop {state.name}, run `docker cp -a {state.name}:{folder} NEW_FOLDER`, and "
-                            f"mount NEW_FOLDER at {folder}"
-                        )
+                companions = [
+                    path
+                    for path in await self._processes.files_being_written(pids, point.destination)
+                    if posixpath.dirname(path) == posixpath.dirname(point.destination)
+                    and not any(is_within(Folder(path), destination) for destination in shared)
+                ]
+                if companions:
+                    return about_companions(state, point.destination, companions)
         return ""
 
     async def check_no_companions(self, sources: Iterable[VolumeState | Folder]) -> None:

@@ -30,7 +30,7 @@ from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
 from engine.aggregates.values.upgrade import Baseline, ExitCode, Omission, TagMove, Version
 from engine.aggregates.values.volume.folders import Data, is_within, overlap
-from engine.formats.project.inventory import Inventory, Method
+from engine.formats.project.inventory import Category, Inventory, Method
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import data_of
 from engine.planning.project.mounts import unmatched_labels
@@ -333,6 +333,12 @@ class UpgradePlan:
         """Yield each path that would lose its files, unless `--retry` names the service."""
         if (self._request.retry and name in self._request.only) or not self._wanted[name].replicas:
             return
+        for entry in self._facts.inventory:
+            is_mounted = any(mount.service == name and mount.is_writable for mount in entry.mounts)
+            if entry.category is Category.PARTIAL_FILE and entry.obstacle is not None and is_mounted:
+                text = f"{subject} a new container would lack a part of the data in {entry.name}"
+                advice = f"{entry.obstacle.problem}. To do without that part, run `docker upgrade --retry {name}`."
+                yield refusal(f"partial {entry.source}", text, advice)
         for switch in self._switches(name):
             if danger := danger_of(switch, self._facts.empty):
                 advice = (

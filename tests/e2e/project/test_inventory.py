@@ -197,10 +197,13 @@ def test_a_database_with_its_log_in_the_container_is_refused_and_the_advice_keep
     server.deploy("shop", {"app": app("./shop.db:/db/shop.db", "./log:/log:ro", script=script, healthcheck=check)})
     assert f"Not saved: {tmp_path}/shop/shop.db (shop-app-1 also" in server.run("cd shop; docker upgrade --dry-run")
     refusal = server.run("cd shop; docker backup", 1)
+    edit(server, environment={"VERSION": "2"})
+    assert "a new container would lack a part of the data" in server.run("cd shop; docker upgrade", 1)
+    assert "also writes /db/shop.db-wal" in server.run("cd shop; docker stop shop-app-1; docker backup", 1)
 
-    copy = re.findall("`(docker cp .*?)`", refusal)[0].replace("NEW_FOLDER", "db")
-    server.run(f"cd shop; docker stop shop-app-1; {copy}")
-    server.deploy("shop", {"app": app("./db:/db")})
+    copy = re.findall("`(for file .*?)`", refusal)[0].replace("NEW_FOLDER", "db")
+    server.run(f"cd shop; mkdir db; {copy}")
+    server.deploy("shop", {"app": app("./db:/data")})
     server.run(f"cd shop; docker backup; docker compose down; cd ..; rm -r shop; {RESTORE}")
     with closing(sqlite3.connect(tmp_path / "shop/db/shop.db")) as database:
         assert database.execute("select count(*) from orders").fetchone() == (300,)
