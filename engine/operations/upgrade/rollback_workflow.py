@@ -54,7 +54,7 @@ from engine.planning.snapshot import mounts_only_above
 from engine.planning.upgrade import local_tags, messages, steps
 from engine.planning.upgrade.check import Expectation
 from engine.planning.upgrade.members import Observation, hooks_of
-from engine.planning.upgrade.rollback import other_writers
+from engine.planning.upgrade.rollback import other_readers, other_writers
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.volume.freezing import users_of
 
@@ -188,7 +188,9 @@ class RollbackWorkflow:
                 f"The data as it was before this rollback is in the snapshot @{rollback.keep_as} for seven days."
             )
         exposed = local_tags.exposed_after_rollback(state, views.images)
-        facts = messages.RollbackFacts((*errors, *notes), other_writers(state, views), exposed)
+        facts = messages.RollbackFacts(
+            (*errors, *notes), other_writers(state, views), other_readers(state, views), exposed
+        )
         if failure is not None:
             await self._end(state, *messages.old_version_broken(state, failure, checked, facts))
         else:  # After a failed upgrade, the project is as it was, and so is any earlier error.

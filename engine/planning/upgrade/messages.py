@@ -34,16 +34,23 @@ class RollbackFacts(NamedTuple):
     Attributes:
         notes: Sentences for the details.
         other_writers: The containers outside the project whose writes went back too.
+        other_readers: The containers outside the project that may still see the newer data.
         exposed: The services to which a plain `compose up` would give a version that is held back.
     """
 
     notes: Sequence[str]
     other_writers: Sequence[str]
+    other_readers: Sequence[str]
     exposed: Collection[str]
 
     @property
     def omissions(self) -> list[Omission]:
-        return [replace(about_exposed(self.exposed), is_warning=False)] if self.exposed else []
+        found = [replace(about_exposed(self.exposed), is_warning=False)] if self.exposed else []
+        if self.other_readers:
+            text = f"Containers of other projects may still see the newer files: {listed(self.other_readers)}"
+            advice = "Restart those containers with `docker restart`."
+            found.append(Omission(key="readers", text=text, advice=advice, is_warning=False))
+        return found
 
 
 def listed(names: Iterable[str]) -> str:

@@ -17,10 +17,10 @@ from engine.aggregates.values.container.compose import owning_project, service_n
 from engine.aggregates.values.container.signals import SIGKILL, parse_signal
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.upgrade import Baseline, Failure, Member
-from engine.aggregates.values.volume.folders import Volume, parse_data
+from engine.aggregates.values.volume.folders import Volume, is_within, parse_data
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.status import is_stopped
-from engine.planning.snapshot import writes_to
+from engine.planning.snapshot import sources_of, writes_to
 from engine.planning.upgrade.members import state_of
 from engine.planning.upgrade.steps import Removals, changed_networks
 from engine.projections.views import Views
@@ -120,6 +120,26 @@ def other_writers(state: UpgradeState, views: Views) -> list[str]:
         if owning_project(container.config.labels) != state.project
         and (container.alive or (upgrade is not None and container.track_record.last_exit_at > upgrade.snapshot_at))
         and any(writes_to(container, data, views) for data in restored)
+    ]
+
+
+def other_readers(state: UpgradeState, views: Views) -> list[str]:
+    """Return the running containers outside a project that mount a path inside a folder which its rollback restores.
+
+    A mount refers to an inode, so if the restore has replaced that path, they still see the newer files.
+    """
+    assert state.rollback is not None
+    restored = state.rollback.restored_data if state.data_restored_at else ()
+    return [
+        container.name
+        for container in views.containers
+        if container.alive
+        and owning_project(container.config.labels) != state.project
+        and any(
+            is_within(source, data) and source.name != data.name
+            for source in sources_of(container, views)
+            for data in restored
+        )
     ]
 
 

@@ -159,6 +159,16 @@ def test_a_rollback_names_what_stays_and_whose_writes_go_back(server: Server, tm
     assert "other projects wrote there went back too: files-app-1.\n" in output
 
 
+def test_a_rollback_names_another_project_that_reads_a_restored_path(server: Server) -> None:
+    server.run("mkdir -p public/live; echo good > public/live/key")
+    server.deploy("proxy", {"app": app("../public/live:/live:ro")})
+    server.deploy("shop", {"app": app("../public:/public")})
+    edit(server, command=["sh", "-c", "rm -r /public/live; exit 1"])
+    output = server.run("cd shop; docker upgrade", 3)
+    assert "may still see the newer files: proxy-app-1" in output and "with `docker restart`" in output
+    assert server.run("docker restart proxy-app-1 > /dev/null; docker exec proxy-app-1 cat /live/key") == "good\n"
+
+
 def test_undecided_data_is_a_warning_until_it_is_copied_or_excluded(server: Server, tmp_path: Path) -> None:
     server.run("restic init; mkdir films; head -c 2000000 /dev/urandom > films/film")
     server.deploy("shop", {"app": app("../films:/media:ro", "/var/log:/logs", "./cache:/cache", "./cache/db:/db")})
