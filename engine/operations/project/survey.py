@@ -217,11 +217,14 @@ class ProjectSurveyor:
         # Only an upgrade restores in place, so only there must a label give way to a share or to other users.
         is_forced = survey.inventory.purpose is not Purpose.UPGRADE and _is_included(tree, survey.inventory)
         own_ids = {state.container_id for state in survey.containers}
+        is_for_backup = survey.inventory.purpose is Purpose.BACKUP  # Its snapshot pauses all writers, and is only read.
         if isinstance(data, Volume):
-            return await self._obstacle_of_volume(data, own_ids, may_have_other_users=is_forced)
+            return await self._obstacle_of_volume(data, own_ids, may_have_other_users=is_forced or is_for_backup)
         folder = await self._files.find_folder(data.name)
         if not is_forced and (problems := await self._snapshots.shares_among([folder])):
             return Obstacle(problems[0])
+        if is_for_backup:
+            return None
         if not tree.has_label(Label.INCLUDE) and any(
             is_within(file, data) for file in await self._compose_files(survey)
         ):

@@ -185,13 +185,16 @@ def test_a_backup_fails_if_a_disk_of_the_last_one_was_missing_at_the_start(tmp_p
             server.run(f"umount {disk} || true")
 
 
-def test_data_without_a_snapshot_fails_the_backup_with_the_remedy_of_an_upgrade(tmp_path: Path) -> None:
+def test_what_only_a_rollback_could_not_restore_does_not_fail_a_backup(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init")
-        server.deploy("shop", {"app": service("echo row >> /app/rows", volumes=[".:/app"])})
-        assert "Give app the label `ishmael.snapshot: /app`" in server.run("cd shop; docker backup", 1)
-        server.deploy("shop", {"app": service(volumes=[".:/app"], labels={"ishmael.snapshot": "/app"})})
-        server.run(f"cd shop; docker backup; docker compose down; cd ..; mv shop lost; {RESTORE}")
+        server.deploy("shop", {"app": service(volumes=[".:/app", "../pool:/pool", "mail:/mail"])}, volumes={"mail": {}})
+        server.run(
+            "echo row > shop/rows; docker run -d --name other -v $PWD/pool:/a -v shop_mail:/b busybox sleep 1000"
+        )
+        assert f"covers: {tmp_path}/pool, {tmp_path}/shop, shop_mail." in server.run("cd shop; docker backup")
+        server.run("docker rm -f other")
+        server.run(f"cd shop; docker compose down -v; cd ..; mv shop lost; {RESTORE}")
         assert (
             server.run("cd shop; docker compose --progress quiet up -d; docker exec shop-app-1 cat /app/rows")
             == "row\n"
