@@ -77,6 +77,8 @@ def test_kept_folders_parents_and_links_do_not_change(tmp_path: Path) -> None:
             cd shop; docker backup; docker compose down; cd ..; rm -r shop pool
             mkdir -p disk/[films]/index; echo new | tee disk/key disk/[films]/two; chown -R 33 disk; ln -s disk pool
         """)
+        assert "[films] has files, but lacks some that the backup has" in server.run(RESTORE, 1)
+        server.run("touch disk/[films]/one")
         before = describe_tree(tmp_path / "disk", times=False)
         output = server.run(RESTORE)
         assert output.count("kept as it is (it has files, and the project only reads it)") == 2
@@ -89,6 +91,15 @@ def test_kept_folders_parents_and_links_do_not_change(tmp_path: Path) -> None:
             "new",
             "disk",
         ]
+
+
+def test_what_a_project_mounts_from_its_kept_folder_is_restored(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir -p shop/site; echo page > shop/site/index; echo listen > shop/settings")
+        server.deploy("shop", {"app": service(volumes=["./site:/site:ro", "./settings:/settings:ro"])})
+        server.run("cd shop; docker backup; docker compose down; rm -r *; touch .bashrc")
+        server.run(start_command(server.run(f"{RESTORE} --folder {tmp_path}/shop=")))
+        assert server.run("docker exec shop-app-1 cat /site/index /settings").split() == ["page", "listen"]
 
 
 def test_a_job_whose_container_was_pruned_gets_its_image_back_or_is_named(tmp_path: Path) -> None:

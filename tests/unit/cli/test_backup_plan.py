@@ -67,6 +67,7 @@ def plan_of(found: Mapping[str, Found], choices: Choices) -> RestorePlan:
         ("/srv/shop/compose.yaml", Found.EQUAL, "kept"),
         ("/srv/shop/compose.yaml", Found.OCCUPIED, "refused"),
         ("/films", Found.OCCUPIED, "kept"),
+        ("/films", Found.PARTIAL, "refused"),
         ("keys", Found.EMPTY, "restored"),
         ("keys", Found.OCCUPIED, "kept"),
         ("shop_db", Found.EMPTY, "refused"),

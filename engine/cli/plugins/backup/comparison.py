@@ -73,7 +73,7 @@ def mismatches(
     destinations = {place.entry.source: place.destination for place in restored}
     services = compose_model.services(model, {})
     for entry in inventory:
-        tree = inventory.tree_of(entry)
+        tree = entry if entry.source in destinations else inventory.tree_of(entry)
         if entry.method is Method.NONE or not entry.exists or tree.source not in destinations:
             continue
         expected = (

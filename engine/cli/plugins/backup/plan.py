@@ -42,6 +42,10 @@ class Place(NamedTuple):
     saved_path: str
     destination: str
 
+    @property
+    def is_only_read(self) -> bool:
+        return self.entry.category in (Category.READ_ONLY, Category.LEFT_OUT) and not self.entry.is_writable
+
 
 class SharedPath(NamedTuple):
     """A path inside a place that belongs to another project. If it has files, they are that project's, and stay."""
@@ -56,12 +60,14 @@ class Found(enum.Enum):
 
     FREE is nothing, or no files but those of other places. EMPTY is a volume without files. TAKEN is what an earlier
     attempt of this restore has begun to write. EQUAL is a Compose file or an env file that equals the saved one.
+    PARTIAL is a place that the project only reads, and that has files, but lacks some of the backup's.
     """
 
     FREE = enum.auto()
     EMPTY = enum.auto()
     TAKEN = enum.auto()
     EQUAL = enum.auto()
+    PARTIAL = enum.auto()
     OCCUPIED = enum.auto()
 
 
@@ -112,7 +118,15 @@ def check_choices(indexes: Sequence[Index], choices: Choices) -> None:
 
 
 def _sources(index: Index) -> list[str]:
-    return [*(tree.source for tree in saved_trees(index.inventory)), *index.external_volumes]
+    return [*(entry.source for entry in _entries_of_places(index)), *index.external_volumes]
+
+
+def _entries_of_places(index: Index) -> list[Entry]:
+    """Return the saved trees, and what the project mounts from its folder, which it needs even if that is kept."""
+    trees = saved_trees(index.inventory)
+    inside = (entry for entry in index.inventory if entry.category is Category.PROJECT_FOLDER and entry not in trees)
+    mounted = (replace(entry, category=Category.READ_ONLY) for entry in inside if entry.mounts and entry.exists)
+    return sorted((*trees, *mounted), key=lambda entry: entry.source)
 
 
 def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[[str], str]) -> Layout:
@@ -121,7 +135,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     Raises:
         CommandError: `--to` has no folder to move, or two places would be the same.
     """
-    trees = saved_trees(index.inventory)
+    trees = _entries_of_places(index)
     moves = {old: new for old, new in choices.folders.items() if new}
     if choices.to:
         if index.deployment is None:
@@ -205,19 +219,18 @@ def plan_restore(layout: Layout, choices: Choices, found: Mapping[str, Found]) -
     for place in layout.places:
         entry = place.entry
         present = found[place.destination]
-        is_only_read = entry.category in (Category.READ_ONLY, Category.LEFT_OUT) and not entry.is_writable
         if choices.folders.get(entry.source) == "":
             kept.append((place, "--folder"))
         elif place.destination in layout.suppliers:
             supplied.append(place)
-        elif present in (Found.FREE, Found.TAKEN) or (present is Found.EMPTY and is_only_read):
+        elif present in (Found.FREE, Found.TAKEN) or (present is Found.EMPTY and place.is_only_read):
             restored.append(place)
         elif present is Found.EQUAL:
             kept.append((place, "it equals the backup"))
-        elif is_only_read:
+        elif place.is_only_read and present is not Found.PARTIAL:
             kept.append((place, "it has files, and the project only reads it"))
         else:
-            refusals.append(_refusal(place))
+            refusals.append(_refusal(place, present))
     passed_over = [
         shared
         for shared in layout.shared
@@ -242,12 +255,15 @@ def describe_plan(plan: RestorePlan, suppliers: Mapping[str, str]) -> Iterator[s
             yield f"{shared.destination}: kept as it is (it has files, and belongs to the project {shared.project})"
 
 
-def _refusal(place: Place) -> str:
+def _refusal(place: Place, present: Found) -> str:
     option = f"--folder {shlex.quote(place.entry.source)}="
     name = place.destination
-    if place.entry.kind is Kind.VOLUME:
-        return f"The volume {name} exists. Remove it with `docker volume rm {name}`, or keep it with `{option}`."
     problem = "exists, and may differ from the backup" if place.entry.kind is Kind.FILE else "is not empty"
+    if present is Found.PARTIAL:
+        problem = "has files, but lacks some that the backup has"
+    if place.entry.kind is Kind.VOLUME:
+        problem = problem if present is Found.PARTIAL else "exists"
+        return f"The volume {name} {problem}. Remove it with `docker volume rm {name}`, or keep it with `{option}`."
     return f"{name} {problem}. Move it away, or keep it as it is with `{option}`."
 
 

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence, Set
+from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -150,6 +150,13 @@ class Restic:
         """Yield a file of a snapshot. The block fails at its end unless restic has given all of it."""
         with self._reading(["--no-lock", "dump", snapshot_id, path]) as output:
             yield output
+
+    def files(self, snapshot_id: str, folder: str) -> Generator[str, None, None]:
+        """Yield the paths of all that a snapshot has below a folder, except directories and names that are not UTF-8."""
+        with self._reading(["--no-lock", "ls", "--json", "--recursive", snapshot_id, folder]) as output:
+            for node in map(json.loads, output):
+                if node.get("type", "dir") != "dir" and "\ufffd" not in node["path"]:
+                    yield node["path"]
 
     def backup(self, namespace: MountNamespace, project: str, paths: Sequence[str], excluded: Sequence[str]) -> Saved:
         """Store paths as they are inside a namespace, without those that match the patterns `excluded`.

@@ -12,7 +12,7 @@ import shlex
 import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import chdir, contextmanager
+from contextlib import chdir, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,7 +21,7 @@ from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup import objects, places
 from engine.cli.plugins.backup.comparison import mismatches
 from engine.cli.plugins.backup.index import IMAGES_NAME, INDEX_NAME, Deployment, Image, Index, decode_index
-from engine.cli.plugins.backup.paths import innermost
+from engine.cli.plugins.backup.paths import innermost, moved
 from engine.cli.plugins.backup.plan import Choices, Found, Layout, Place, RestorePlan, describe_plan, plan_restore
 from engine.cli.plugins.backup.project_files import compose_of
 from engine.cli.plugins.backup.restic import Restic, Stored
@@ -169,7 +169,24 @@ class Restore:
         is_free = is_of_kind and places.is_free(path, others)
         if is_free and place.entry.kind is Kind.VOLUME and claimed is None:
             return Found.EMPTY
-        return Found.FREE if is_free else Found.OCCUPIED
+        if is_free:
+            return Found.FREE
+        is_decided = self._choices.folders.get(place.entry.source) == "" or place.destination in self._layout.suppliers
+        return (
+            Found.PARTIAL
+            if place.is_only_read and not is_decided and self._lacks_files(place, path)
+            else Found.OCCUPIED
+        )
+
+    def _lacks_files(self, place: Place, path: str) -> bool:
+        """Return whether the real path of a place lacks a file of the backup, apart from those of the places in it."""
+        if place.entry.kind is Kind.FILE:
+            return not is_file(path)
+        saved_paths = {other.saved_path for other in self._layout.places}
+        saved_paths.update(shared.saved_path for shared in self._layout.shared)
+        with closing(self._restic.files(self._backup.stored.snapshot_id, place.saved_path)) as files:
+            own = (file for file in files if innermost(file, saved_paths) == place.saved_path)
+            return not all(has_entry(moved(file, place.saved_path, path)) for file in own)
 
     def about_taken_names(self) -> list[str]:
         """Return a refusal for each name of the backup's images that means another image here."""
