@@ -25,7 +25,6 @@ from engine.projections.views import Views
 
 FROM_OPTION = "from"
 """The option of the driver `local` that makes a clone."""
-
 _COMPANIONS_MAX = 4
 
 
@@ -244,7 +243,7 @@ def about_companions(state: ContainerState, file: str, companions: Sequence[str]
     paths = sorted(companions)[:_COMPANIONS_MAX]
     copy = f'for file in {shlex.join([file, *paths])}; do docker cp -a "{state.name}:$file" NEW_FOLDER/; done'
     return printable(
-        f"{state.name} also writes {', '.join(paths)}, which only the container has. Bind a folder instead of the file: "
-        f"stop {state.name}, make a folder that it can write, and run `{copy}`, which may find only the first file. "
-        "Mount that folder at a new path, point the program to the file there, and run `docker compose up -d`"
+        f"{state.name} also writes {', '.join(paths)}, which only the container has. Bind a folder instead of the "
+        f"file: stop {state.name}, make a folder that it can write, and run `{copy}`, which may find only the first "
+        "file. Mount that folder at a new path, point the program to the file there, and run `docker compose up -d`"
     )

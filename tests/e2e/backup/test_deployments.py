@@ -66,6 +66,14 @@ def test_a_project_whose_files_are_elsewhere_is_saved_by_its_name(server: Server
     assert server.run(READ) == "row\n"
 
 
+def test_a_comment_is_no_gap_and_a_missing_variable_gets_advice(server: Server) -> None:
+    write(server, "shop/compose.yaml", app=service(environment={"KEY": "${KEY:?}"}))
+    server.run("cd shop; printf '\\n# extends:\\n#   file: gpu.yaml\\n' >> compose.yaml; KEY=1 docker compose up -d")
+    assert "use `docker backup --all`" in server.run("docker backup -p shop", 1)
+    assert "not saved" not in server.run("KEY=1 docker backup -p shop")
+    assert "1 of 1 projects" in server.run("docker backup --all")
+
+
 def test_compose_does_not_get_the_secrets_of_the_repository(server: Server, tmp_path: Path) -> None:
     server.deploy("shop", {"app": service()})
     mounts = ["./leak-${RESTIC_PASSWORD:-none}-${AWS_SECRET_ACCESS_KEY:-none}:/leak"]

@@ -82,7 +82,11 @@ def find_files(client: Client, project: str, arguments: Namespace) -> ProjectFil
     deployment = _chosen(_given_deployment(arguments), recorded, arguments)
     if deployment is None:
         return None
-    files = read_files(client, project, unread_files(deployment, recorded), rows)
+    try:
+        files = read_files(client, project, unread_files(deployment, recorded), rows)
+    except CommandError as error:
+        advice = "If the files need their owner's `HOME` or variables, set those, or use `docker backup --all`."
+        raise CommandError(f"{error} {advice}") from error
     if rows and not recorded and first_containers(rows).keys().isdisjoint(files.full_model["services"]):
         return None  # The working directory has the files of another project.
     return files
@@ -143,12 +147,16 @@ def _unknown(files: ProjectFiles, *, knows_profiles: bool, knows_env_files: bool
     folder = files.deployment.folder
     if not knows_profiles:
         yield "what the services of inactive profiles bind (Compose cannot read them)"
-    texts = [Path(path).read_bytes() for path in files.compose_files]
+    texts = list(map(_without_comments, files.compose_files))
     if not knows_env_files and any(b"env_file" in text for text in texts):
         yield f"files outside {folder} that `env_file` names (this Compose does not say which)"
     # Compose does not say which files it has read for these.
     if any(b"include:" in text or (b"extends:" in text and b"file:" in text) for text in texts):
         yield f"files outside {folder} that `include` or `extends` name"
+
+
+def _without_comments(path: str) -> bytes:
+    return b"\n".join(line for line in Path(path).read_bytes().splitlines() if not line.lstrip().startswith(b"#"))
 
 
 def compose_of(client: Client, project: str, deployment: Deployment) -> Compose:

@@ -152,7 +152,7 @@ class Restic:
             yield output
 
     def files(self, snapshot_id: str, folder: str) -> Generator[str, None, None]:
-        """Yield the paths of all that a snapshot has below a folder, except directories and names that are not UTF-8."""
+        """Yield the paths that a snapshot has below a folder, except directories and names that are not UTF-8."""
         with self._reading(["--no-lock", "ls", "--json", "--recursive", snapshot_id, folder]) as output:
             for node in map(json.loads, output):
                 if node.get("type", "dir") != "dir" and "\ufffd" not in node["path"]:
