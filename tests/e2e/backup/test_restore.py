@@ -181,6 +181,7 @@ def test_a_pruned_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path
         server.deploy("shop", {"app": app, "job": {"image": "job", "pull_policy": "never"}})
         release("false")
         server.run("restic init; cd shop; docker upgrade", 3)
+        release("false")  # The rollback has put the tag back. A pull would move it again.
         report = server.run("cd shop; docker container prune -f; docker backup")
         assert "Whole images: busybox.\n" in report and "its image job was rolled back" in report
 
