@@ -78,13 +78,11 @@ class Compose:
             The exit code, and the service of which a `post_start` or `pre_stop` hook has failed, or "".
         """
         failed_hook = ""
-        with self._config_with(headers) as folder, open(os.memfd_create("model"), "w+") as model:
-            model.write(self._input)
-            model.seek(0)
+        with self._config_with(headers) as folder:
             command = [*self._client.docker, "--config", folder, "compose", *self._options, *words]
             with subprocess.Popen(
                 command,
-                stdin=model,
+                stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
@@ -92,6 +90,9 @@ class Compose:
                 self._process = process
                 if self._is_killed:
                     self.kill()
+                assert process.stdin is not None, "PIPE was requested"
+                with suppress(BrokenPipeError), process.stdin:  # Compose reads its files before it prints much.
+                    process.stdin.write(self._input.encode())
                 for line in process.stdout or ():
                     before, found, _ = line.decode(errors="replace").partition(_HOOK_FAILED)
                     failed_hook = before.rpartition(" ")[2] if found else failed_hook
