@@ -46,6 +46,7 @@ from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.upgrade import messages
 from engine.planning.upgrade.check import Check, Expectation, Verdict
+from engine.planning.upgrade.local_tags import exposed_elsewhere
 from engine.planning.upgrade.members import hooks_of
 from engine.planning.upgrade.rollback import (
     after_failure,
@@ -280,6 +281,15 @@ class UpgradeWorkflow:
         troubles = self._observer.troubles(
             project, upgrade.broken_services.intersection(selected) - set(upgrade.changes)
         )
+        exposed = exposed_elsewhere(project, upgrade.tag_moves, self._store.views)
+        others = (self._state(name) for name in exposed)
+        warnings = [
+            ReportOutcome(project=other.project, outcome=messages.exposed_by(project, other, exposed[other.project]))
+            for other in others
+            if not other.is_locked and messages.EXPOSED not in other.outcome.reasons
+        ]
+        if exposed:
+            upgrade = replace(upgrade, omissions=(*upgrade.omissions, messages.about_other_projects(exposed)))
         outcome = messages.kept(
             project, upgrade, crashed, [failure.cause for failure in unrepaired], troubles, breakage
         )
@@ -287,6 +297,7 @@ class UpgradeWorkflow:
             KeepUpgrade(project=project, container_ids=container_ids),
             SetBreakage(project=project, breakage=breakage),
             ReportOutcome(project=project, outcome=messages.for_summary(outcome) if upgrade.is_repeated else outcome),
+            *warnings,
             cause=_cause(upgrade),
         )
 

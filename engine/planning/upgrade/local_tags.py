@@ -95,3 +95,19 @@ def exposed_after_rollback(state: UpgradeState, images: Images) -> set[str]:
     }
     newest = {version.service: version for version in rollback.held_versions}
     return {name for name, version in newest.items() if name in reconfigured or has_its_tags(version, images)}
+
+
+def exposed_elsewhere(project: str, moves: Iterable[TagMove], views: Views) -> dict[str, set[str]]:
+    """Return the services of other projects whose tags an upgrade has moved to an image that they hold back.
+
+    The result has their names by the name of the project.
+    """
+    moved = {(move.tag, move.new) for move in moves}
+    exposed: dict[str, set[str]] = {}
+    for state in (state for state in views.upgrades if state.project != project and state.held_versions):
+        running = set(running_tags(views.containers.of_scope(state.scope)))
+        unwanted = {(tag, image_id) for tag, image_id in moved - running if tag in dict(running)}
+        for version in state.held_versions:
+            if not unwanted.isdisjoint((tag_of(name), image_id) for name, image_id in version.images.items()):
+                exposed.setdefault(state.project, set()).add(version.service)
+    return exposed

@@ -69,7 +69,22 @@ def described(changes: Mapping[str, str]) -> str:
 def about_exposed(services: Collection[str]) -> Omission:
     """Return the warning that Compose would deploy held-back versions, because a tag or the file leads to them."""
     text = f"A plain `docker compose up` would deploy that version of {listed(services)}, without a snapshot"
-    return Omission(key=EXPOSED, text=text, advice="Before any `up`, put what runs into the file.")
+    advice = "Before any `up`, put the version that runs into the file; `docker compose images` shows its id."
+    return Omission(key=EXPOSED, text=text, advice=advice)
+
+
+def exposed_by(project: str, state: UpgradeState, services: Collection[str]) -> Outcome:
+    """Return the outcome for a project whose tag the upgrade of `project` has moved to a version that is held back."""
+    fact = f"The upgrade of {project} has moved a tag to a version that was rolled back in {state.project}."
+    outcome = _outcome(state.project, [fact], [], [about_exposed(services)], state.breakage)
+    return replace(outcome, reasons=(*state.outcome.reasons, EXPOSED))
+
+
+def about_other_projects(exposed: Collection[str]) -> Omission:
+    """Return the counterpart of `exposed_by`, for the project that was upgraded."""
+    text = f"A plain `docker compose up` in {listed(exposed)} would now deploy a version that was rolled back there"
+    advice = f"See `docker why {min(exposed)}`."
+    return Omission(key="exposed elsewhere", text=text, advice=advice, is_warning=False)
 
 
 def about_troubles(troubles: Mapping[str, Baseline]) -> list[Omission]:

@@ -105,14 +105,15 @@ def test_a_failure_is_sent_at_once_and_the_rest_in_one_summary(host: SharedHost)
     host.publish("2", "exit 1")
     host.night(code=3)
     assert [host.version(project) for project in ("bad", "good", "shop", "unknown")] == ["1", "2", "1", "1"]
-    failure, summary = host.texts()
+    failure, exposure, summary = host.texts()
     assert failure.startswith("The upgrade of bad has failed")
+    for text in (exposure, host.run("", "why", "bad")):  # The update of good has moved the tag that bad has too.
+        assert "`docker compose up` would deploy" in text
     for news in ("good was updated", "halted is not covered", "shop is not covered", "loner is not covered"):
         assert news in summary
     assert host.warning() == "`docker upgrade --all` skips unknown"
-    for _ in range(2):  # The update of good has moved the tag that bad has too.
-        host.night()
-        assert ["`docker compose up` would deploy" in text for text in host.texts()] == [False, False, True]
+    host.night()
+    assert host.texts() == [failure, exposure, summary]
 
     command = summary.partition("As its owner, run `")[2].partition("`")[0]
     assert command.startswith(f"cd {host.root}/unknown && docker upgrade ")
