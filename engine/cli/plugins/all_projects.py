@@ -50,7 +50,7 @@ def writer_of_files(client: Client, project: str, folder: str, files: Iterable[s
 
 
 def report_run(client: Client, timer: str, results: Sequence[str], notices: Sequence[Notice]) -> None:
-    """Name the containers outside any project, and let the engine send the run's news as one message.
+    """Let the engine send the run's news as one message.
 
     Args:
         client: The engine.
@@ -58,10 +58,6 @@ def report_run(client: Client, timer: str, results: Sequence[str], notices: Sequ
         results: Sentences about what the run has done, which are always sent.
         notices: All that hold now. They replace those of the last run.
     """
-    if outside := _outside_projects(client):
-        say(f"Not covered, because they are in no Compose project: {abridged(outside, NAMES_MAX)}.")
-    text = "The container {} is not covered, because it is in no Compose project."
-    notices = [*notices, *(Notice(f"outside {name}", text.format(name)) for name in outside)]
     report = {
         "Results": results,
         "Notices": [
@@ -72,8 +68,12 @@ def report_run(client: Client, timer: str, results: Sequence[str], notices: Sequ
     client.post_json(f"/timers/{timer}/report", report)
 
 
-def _outside_projects(client: Client) -> list[str]:
-    """Return the running containers that belong neither to a project nor to a swarm's service."""
+def outside_projects(client: Client) -> list[Notice]:
+    """Print and return the running containers that belong neither to a project nor to a swarm's service."""
     owner_labels = {f"{COMPOSE}config-hash", f"{COMPOSE}oneoff", _SWARM_TASK_LABEL}
     rows = client.json("GET", "/containers/json")
-    return sorted(row["Names"][0].removeprefix("/") for row in rows if owner_labels.isdisjoint(row["Labels"] or ()))
+    names = sorted(row["Names"][0].removeprefix("/") for row in rows if owner_labels.isdisjoint(row["Labels"] or ()))
+    if names:
+        say(f"Not covered, because they are in no Compose project: {abridged(names, NAMES_MAX)}.")
+    text = "The container {} is not covered, because it is in no Compose project."
+    return [Notice(f"outside {name}", text.format(name)) for name in names]

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from engine.cli.plugins.accounts import account_of
-from engine.cli.plugins.all_projects import Notice, local_client, report_run, writer_of_files
-from engine.cli.plugins.backup.project_files import recorded_deployments
+from engine.cli.plugins.all_projects import Notice, local_client, outside_projects, report_run, writer_of_files
+from engine.cli.plugins.backup.index import Deployment
+from engine.cli.plugins.backup.project_files import files_in, recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import ChangedProjectError, compose_options
 from engine.cli.plugins.output import print_outcome, say
@@ -57,7 +58,8 @@ def upgrade_all(client: Client, arguments: Namespace, repeat: Repeat) -> int:
         except ConnectionLostError:
             raise
         except (CommandError, OSError) as error:
-            result = _failed(client, project, str(error))
+            say(f"{project}: {error}")
+            result = Result(FAILED) if arguments.dry_run else _failed(client, project, str(error))
         results.append(result)
         if result.notice:
             say(result.notice.text)
@@ -65,7 +67,9 @@ def upgrade_all(client: Client, arguments: Namespace, repeat: Repeat) -> int:
     for project in projects:  # Also those that were left alone, whose notices would otherwise be told again later.
         texts = (f"In {project}, {sentence}" for sentence in _recorded(client, project)["Pinned"])
         notices += (Notice(text, text, project) for text in texts)
-    report_run(client, "upgrade", [result.summary for result in results if result.summary], notices)
+    notices += outside_projects(client)
+    if not arguments.dry_run:
+        report_run(client, "upgrade", [result.summary for result in results if result.summary], notices)
     return max((result.exit_code for result in results), default=0)
 
 
@@ -81,14 +85,21 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
         return _not_covered(project, "online", "its last upgrade used `--online`")
     if not any(row["State"] in _RUNNING for row in rows):
         return _not_covered(project, "stopped", "all its containers are stopped")
-    if record is None or record["Uid"] is None or not is_directory(record["Invocation"]["Folder"]):
-        return _without_record(client, project, rows, is_from_elsewhere=bool(record) and record["Uid"] is None)
+    if record is None or record["Uid"] is None:
+        return _without_record(client, project, rows, is_from_elsewhere=bool(record))
+    if not is_directory(folder := record["Invocation"]["Folder"]):
+        return _skipped(project, "moved", f"{folder} is gone. If it was moved, run `docker upgrade` in its new place.")
     invocation = record["Invocation"]
     files = [*invocation["ComposeFiles"], *invocation["OtherFiles"]]
     if skipped := _about_writable(client, project, invocation["ProjectFolder"], files):
         return skipped
     options = _options_of(record)
     command = _command(invocation["Folder"], options)
+    deployments = recorded_deployments(client, rows)
+    if deployments and not _real_paths(deployments[0].files) <= _real_paths(invocation["ComposeFiles"]):
+        # The recorded options would drop the settings of the file that `compose up` has added since.
+        own_options = options[len(invocation["Options"]) :]
+        command = f"{_command_for(project, deployments[0])} {shlex.join(own_options)}".rstrip()
     try:
         account = account_of(record["Uid"], invocation["Folder"])
     except CommandError as error:
@@ -121,15 +132,26 @@ def _without_record(client: Client, project: str, rows: Sequence[Any], *, is_fro
     used = max(deployments, key=lambda deployment: len(deployment.files))
     if skipped := _about_writable(client, project, used.folder, [*used.files, *used.env_files]):
         return skipped
+    advice = f"As its owner, run `{_command_for(project, used)}`, with any `--profile` that it has."
+    return _skipped(project, "unrecorded", f"no `docker upgrade` of it is recorded. {advice}")
+
+
+def _command_for(project: str, deployment: Deployment) -> str:
+    """Return the `docker upgrade` for a deployment. It names no default files, so that a later override counts."""
+    folder = deployment.folder
+    has_default_files = deployment.files == files_in(folder)
     options = Namespace(
-        file=used.files,
+        file=[] if has_default_files else deployment.files,
         project_name=[project],
-        project_directory=[] if os.path.dirname(used.files[0]) == used.folder else [used.folder],
-        env_file=used.env_files,
+        project_directory=[] if os.path.dirname(deployment.files[0]) == folder else [folder],
+        env_file=deployment.env_files,
         profile=[],
     )
-    advice = f"As its owner, run `{_command(used.folder, compose_options(options))}`, with any `--profile` that it has."
-    return _skipped(project, "unrecorded", f"no `docker upgrade` of it is recorded. {advice}")
+    return _command(folder, compose_options(options))
+
+
+def _real_paths(paths: Sequence[str]) -> set[str]:
+    return set(map(os.path.realpath, paths))
 
 
 def _about_writable(client: Client, project: str, folder: str, files: Collection[str]) -> Result | None:
@@ -158,7 +180,6 @@ def _command(folder: str, options: Sequence[str]) -> str:
 
 def _failed(client: Client, project: str, error: str) -> Result:
     """Let the engine raise the project's warning, and send its message at once."""
-    say(f"{project}: {error}")
     try:
         query = {"failure": error.partition("\n")[0]}
         return Result(client.json("POST", f"/upgrades/{quote(project, safe='')}/report", query)["ExitCode"])

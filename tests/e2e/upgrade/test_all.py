@@ -128,6 +128,8 @@ def test_changed_settings_wait_for_a_person(host: SharedHost) -> None:
     starts = host.starts()
     assert f"first put them into {host.root}/wiki/.env" in host.night()
     assert (host.starts(), host.warning()) == (starts, "`docker upgrade --all` skips wiki")
+    host.night("--except", "wiki", "--dry-run")
+    assert host.warning()
     host.night("--except", "wiki")
     host.engine.wait_for(lambda: not host.warning())
 
@@ -139,6 +141,27 @@ def test_changed_settings_wait_for_a_person(host: SharedHost) -> None:
     host.night()
     assert host.version("wiki") == "2"
     assert "cannot take --build" in host.night("--build", code=1)
+
+
+@pytest.mark.parametrize("options", [(), ("-f", "compose.yaml")])
+def test_the_advice_keeps_an_override_that_was_added_later(host: SharedHost, options: tuple[str, ...]) -> None:
+    def follow_advice() -> None:
+        command = host.night().partition("`cd ")[2].partition("`")[0]
+        host.run("wiki", *command.split()[3:])
+
+    host.write("wiki/compose.yaml", {"services": {"app": host.service()}})
+    host.run("wiki", "compose", "up", "-d")
+    if options:
+        host.run("wiki", "upgrade", *options)
+    else:
+        follow_advice()
+    host.write("wiki/compose.override.yaml", {"services": {"app": {"environment": ["AUTH=on"]}}})
+    host.run("wiki", "compose", "up", "-d")
+    follow_advice()
+    assert "AUTH=on" in host.inspect("wiki")["Config"]["Env"] and "wiki is up to date" in host.night()
+
+    (host.root / "wiki").rename(host.root / "moved")
+    assert "If it was moved" in host.night() and host.warning()
 
 
 def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: SharedHost, tmp_path: Path) -> None:

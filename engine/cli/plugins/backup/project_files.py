@@ -199,7 +199,7 @@ def recorded_deployments(client: Client, rows: Sequence[Any]) -> list[Deployment
             env_files = ""
         if not (folder.startswith("/") and is_directory(folder)):
             continue
-        if files := [path for path in files if path.startswith("/") and is_file(path)] or _files_in(folder):
+        if files := [path for path in files if path.startswith("/") and is_file(path)] or files_in(folder):
             found.append(Deployment(folder=folder, files=files, env_files=list(filter(is_file, env_files.split(",")))))
     return found
 
@@ -225,10 +225,11 @@ def _default_files(folder: str, env_files: Sequence[str]) -> list[str]:
     named = _split(_compose_file_in(env_files or [f"{folder}/.env"]))
     if named:
         return [os.path.normpath(os.path.join(folder, path)) for path in named]
-    return _files_in(folder)
+    return files_in(folder)
 
 
-def _files_in(folder: str) -> list[str]:
+def files_in(folder: str) -> list[str]:
+    """Return the Compose file and the override that a folder has under their usual names."""
     found = _existing(folder, _NAMES)[:1]
     return found and [*found, *_existing(folder, _OVERRIDES)[:1]]
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.accounts import account_of
-from engine.cli.plugins.all_projects import NAMES_MAX, Notice, report_run, writer_of_files
+from engine.cli.plugins.all_projects import NAMES_MAX, Notice, outside_projects, report_run, writer_of_files
 from engine.cli.plugins.backup.configuration import configuration_of, save_configuration
 from engine.cli.plugins.backup.project_files import ProjectFiles, read_files, recorded_deployments, unread_files
 from engine.cli.plugins.backup.restic import HOST_BACKUP, Restic
@@ -76,6 +76,7 @@ def back_up_all(client: Client, night: Night) -> int:
     }
     if not failed:
         print_warnings(f"--exclude {value} has left nothing out." for value in night.excluded if value not in excluded)
+    notices += outside_projects(client)
     if night.restic is None:
         say(f"This was a dry run. A backup would also save {configuration}.")
     else:
