@@ -33,8 +33,8 @@ def blueprint(store: StateStore, runs: BackupRuns, config_file: str) -> Blueprin
 
     @routes.get("/backups")
     async def describe_engine() -> Response:
-        failed = sorted(state.project for state in store.views.backups if state.failure)
-        return json_response({"Pid": os.getpid(), "ConfigFile": config_file, "Failed": failed})
+        ended_at = {state.project: max(state.succeeded_at, state.failed_at) for state in store.views.backups}
+        return json_response({"Pid": os.getpid(), "ConfigFile": config_file, "EndedAt": ended_at})
 
     @routes.post("/backups/<name>/plan")
     async def plan(name: str) -> Response:

@@ -123,6 +123,19 @@ def test_a_failure_stops_no_other_project_and_all_other_news_is_told_once(site: 
         assert (server.conditions(), server.texts()) == ({}, [text])
 
 
+def test_the_files_of_a_moved_project_are_found_by_its_last_upgrade(site: Path) -> None:
+    with shared_server(site) as server:
+        server.deploy("wiki", {"app": service(pull_policy="never")})
+        server.run("restic init; mkdir disk; mv wiki disk/")
+        server.night()
+        assert "run `docker upgrade` in their new folder" in server.texts()[0]
+        server.run("cd disk/wiki; docker upgrade")
+        server.deploy("added", {"app": service()})
+        server.run("cd added; docker backup")
+        assert re.findall("Project (.*):", server.night()) == ["wiki", "added"]  # The one that has waited longest.
+        assert "disk/wiki/compose.yaml" in server.saved("wiki")
+
+
 def test_a_lost_repository_and_a_missed_run_are_one_warning_for_all_projects(site: Path) -> None:
     with shared_server(site) as server:
         server.deploy("wiki", {"app": service()})

@@ -9,7 +9,9 @@ from __future__ import annotations
 import os
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +20,7 @@ from engine.cli.plugins import compose_model
 from engine.cli.plugins.accounts import account_of
 from engine.cli.plugins.all_projects import NAMES_MAX, Notice, outside_projects, report_run, writer_of_files
 from engine.cli.plugins.backup.configuration import configuration_of, save_configuration
+from engine.cli.plugins.backup.index import Deployment
 from engine.cli.plugins.backup.project_files import ProjectFiles, read_files, recorded_deployments, unread_files
 from engine.cli.plugins.backup.restic import HOST_BACKUP, Restic
 from engine.cli.plugins.backup.save import Job, back_up, path_of, print_plan, report_failure, unsaved_files
@@ -57,8 +60,8 @@ def back_up_all(client: Client, night: Night) -> int:
         CommandError, OSError: The engine or the repository cannot be used. No project is at fault then.
     """
     engine = client.json("GET", "/backups")
-    # A backup that never ends is recorded as failed when the run is killed. It must not starve the others again.
-    projects: list[str] = sorted(client.json("GET", "/projects"), key=engine["Failed"].__contains__)
+    # A backup that never ends is recorded as failed when the run is killed. From then on it is the last.
+    projects: list[str] = sorted(client.json("GET", "/projects"), key=lambda name: engine["EndedAt"].get(name, 0))
     if not projects:  # The host may be waiting for its restore, which needs the last list of its projects.
         say("Nothing was backed up, because no Compose project has containers.")
         return 0
@@ -112,7 +115,7 @@ def _take(client: Client, project: str, night: Night) -> tuple[Job, Inventory] |
 def _find_files(client: Client, project: str) -> ProjectFiles | None:
     """Return the files that the containers name, with what Compose adds if it can be asked; None if they are gone."""
     rows = service_containers(client, project)
-    if not (recorded := recorded_deployments(client, rows)):
+    if not (recorded := recorded_deployments(client, rows) or _of_last_upgrade(client, project)):
         return None
     known = unread_files(max(recorded, key=lambda deployment: len(deployment.files)), recorded)
     folder = known.deployment.folder
@@ -134,6 +137,19 @@ def _find_files(client: Client, project: str) -> ProjectFiles | None:
         return replace(known, unknown=[f"{unknown} (their owner cannot read them: {str(error).rstrip('.')})"])
     variables = {"HOME": account.user.pw_dir, "USER": account.user.pw_name}
     return replace(files, deployment=replace(files.deployment, owner_variables=variables))
+
+
+def _of_last_upgrade(client: Client, project: str) -> list[Deployment]:
+    """Return the files of a project's recorded `docker upgrade`. Its containers do not know if its folder has moved."""
+    record = client.json("GET", f"/upgrades/{quote(project, safe='')}/record")["Record"]
+    if record is None or record["Uid"] is None:
+        return []
+    invocation = record["Invocation"]
+    files = invocation["ComposeFiles"]
+    options = pairwise(invocation["Options"])
+    env_files = [os.path.join(invocation["Folder"], path) for option, path in options if option == "--env-file"]
+    deployment = Deployment(folder=invocation["ProjectFolder"], files=files, env_files=env_files)
+    return [deployment] if files and all(map(is_file, (*files, *env_files))) else []
 
 
 def _without_new_data(
@@ -165,7 +181,8 @@ def _about_gaps(job: Job, inventory: Inventory) -> Iterator[Notice]:
     unused = (with_reason(entry) for entry in inventory if entry.category is Category.UNUSED)
     if gaps := [*unsaved_files(inventory, job), *unused]:
         text = f"The backup of {job.project} does not have: {', '.join(gaps)}."
-        yield Notice(text, text, job.project)
+        advice = "" if job.files else " If you have moved them, run `docker upgrade` in their new folder."
+        yield Notice(text, text + advice, job.project)
 
 
 def _about_removed(client: Client, restic: Restic, projects: Sequence[str]) -> Iterator[Notice]:

@@ -65,6 +65,8 @@ def backups(store: StateStore) -> Iterator[Condition]:
         causes = [f"the last backup of {project} has failed: {state.failure}"] if state.failure else []
         remedy = "The next `docker backup` that succeeds ends this warning."
         is_deployed = bool(store.views.containers.of_scope(f"project/{project}"))
+        if not is_deployed:
+            remedy += f" If the project is gone, run `docker backup reset {project}`."
         if state.undecided and is_deployed and not state.failure:
             causes.append(f"the last backup of {project} lacks {'; and '.join(state.undecided)}")
             remedy = "The next `docker backup` after that ends this warning."
