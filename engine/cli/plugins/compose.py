@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from engine.cli.plugins.accounts import LIMIT_BYTES, LIMIT_S
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.credentials import config_folder, read_config
 from engine.cli.plugins.plugin import Argument
@@ -27,7 +28,8 @@ PROJECT_OPTIONS = (
     Argument("--env-file", "a file with variables", "FILE", "*"),
     Argument("--profile", "a profile to enable", "NAME", "*"),
 )
-READ_S_MAX = 120
+LOCAL_FILES_ONLY = {"COMPOSE_EXPERIMENTAL_GIT_REMOTE": "false", "COMPOSE_EXPERIMENTAL_OCI_REMOTE": "false"}
+"""Turns off `include` from a server. Its address can contain variables, and so send out what Compose can read."""
 _ALL_SERVICES = ("--profile", "*", "config", "--no-consistency", "--services")
 _UNSET = ("variable is not set", "required variable")
 _YAML_ESCAPES = {code: f"\\u{code:04x}" for code in (*range(0x7F, 0xA0), 0x2028, 0x2029, 0xFEFF, 0xFFFE, 0xFFFF)}
@@ -216,12 +218,16 @@ def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> t
     compose = Compose(client, arguments)
 
     def read(*words: str) -> subprocess.CompletedProcess[str]:
-        try:
-            return subprocess.run(
-                compose.command(*words), input="", capture_output=True, text=True, timeout=READ_S_MAX, check=False
-            )
-        except subprocess.TimeoutExpired as error:  # One of the files may have become a pipe.
-            raise ChangedProjectError(f"Compose has not read its files within {READ_S_MAX} seconds.") from error
+        """One of the files may have become a pipe, or a link to `/dev/zero`. `timeout` also kills the CLI's plugin."""
+        limits = ["timeout", "--signal=KILL", str(LIMIT_S), "prlimit", f"--data={LIMIT_BYTES}"]
+        return subprocess.run(
+            [*limits, *compose.command(*words)],
+            input="",
+            capture_output=True,
+            text=True,
+            env=os.environ | LOCAL_FILES_ONLY,
+            check=False,
+        )
 
     done = read("config", "--format", "json")
     advice = ""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import select
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -80,3 +82,15 @@ def test_a_job_in_an_included_file_adds_no_folder_and_no_file_that_the_owner_can
     server.run("chown --reference alice wiki/compose.yaml")
     write_in_container(server, "/mnt/more.yaml", intruder(server))
     assert "public (of intruder, which has no container)" in check_nothing_is_added(server)
+
+
+def test_an_included_file_cannot_make_compose_contact_a_server(site: Path) -> None:
+    with shared_server(site, is_current=True) as server, socket.create_server(("127.0.0.1", 0)) as listener:
+        server.write("wiki/parts/more.yaml", {"services": {}})
+        deploy(server, "./parts:/mnt", include="parts/more.yaml")
+        address = f"http://127.0.0.1:{listener.getsockname()[1]}/${{HOME}}.git"
+        write_in_container(server, "/mnt/more.yaml", {"include": [address]})
+        server.run("restic init")
+        server.night()
+        server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --all --yes", 1)
+        assert select.select([listener], [], [], 0)[0] == []

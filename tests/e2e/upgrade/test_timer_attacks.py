@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import select
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -105,3 +107,13 @@ def test_the_advice_for_a_writable_folder_mends_the_project(host: SharedHost) ->
     host.publish("2")
     host.night()
     assert (host.version("wiki"), host.warning()) == ("2", "")
+
+
+def test_an_included_file_cannot_make_compose_contact_a_server(host: SharedHost) -> None:
+    host.write("wiki/parts/more.yaml", {"services": {}})
+    deploy(host, "./parts:/mnt", include="parts/more.yaml")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"http://127.0.0.1:{listener.getsockname()[1]}/${{HOME}}.git"
+        write_in_container(host, "/mnt/more.yaml", {"include": [address]})
+        check_skipped(host, "Compose cannot read its files")
+        assert select.select([listener], [], [], 0)[0] == []

@@ -17,8 +17,8 @@ from tests.support.upgrade.shared_host import ALICE
 class SharedServer(Server):
     """The second user's account exists only in the mount namespace of each command. Her home is `alice`."""
 
-    def __init__(self, engine: Engine, folder: Path) -> None:
-        super().__init__(engine, folder)
+    def __init__(self, engine: Engine, folder: Path, *, is_current: bool) -> None:
+        super().__init__(engine, folder, is_current=is_current)
         self._passwd = engine.root / "passwd"
         self._passwd.write_text(f"{Path('/etc/passwd').read_text()}alice:x:{ALICE}:{ALICE}::{folder}/alice:/bin/sh\n")
         engine.root.chmod(0o755)
@@ -47,10 +47,10 @@ class SharedServer(Server):
 
 
 @contextmanager
-def shared_server(folder: Path) -> Iterator[SharedServer]:
+def shared_server(folder: Path, *, is_current: bool = False) -> Iterator[SharedServer]:
     """Run an engine whose configuration is in `folder/etc/ishmael`. Other users must be able to enter `folder`."""
     config = folder / "etc/ishmael/daemon.json"
     config.parent.mkdir(parents=True, exist_ok=True)
     config.write_text("{}")
     with running_engine(f"--config-file={config}") as engine:
-        yield SharedServer(engine, folder)
+        yield SharedServer(engine, folder, is_current=is_current)

@@ -102,6 +102,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         fixed_subnets: The external networks that cannot be given another subnet.
         differences: Sentences about the containers that did not match the Compose files, or could write them.
         unsaved: What the project needs and the backup lacks, each with the reason.
+        has_doubtful_files: The backup has not read the Compose files, so a container may have put anything into them.
     """
 
     version: Literal[2] = 2
@@ -119,6 +120,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     fixed_subnets: list[str] = []
     differences: list[str] = []
     unsaved: list[str] = []
+    has_doubtful_files: bool = False
 
     @property
     def project(self) -> str:

@@ -27,6 +27,7 @@ from engine.cli.plugins.backup.project_files import compose_of
 from engine.cli.plugins.backup.restic import Restic, Stored
 from engine.cli.plugins.backup.save import digest_of
 from engine.cli.plugins.client import Client, CommandError, ForbiddenError
+from engine.cli.plugins.compose import LOCAL_FILES_ONLY
 from engine.cli.plugins.credentials import config_folder
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
@@ -347,10 +348,13 @@ class Restore:
         """Return the start with these variables, and Compose's model, or None if Compose cannot read the files."""
         model, needs_name = None, True
         own_config = str(config_folder(self._client.global_options).absolute())  # It has plugins, and follows HOME.
+        environment = {"PWD": deployment.folder, "DOCKER_CONFIG": own_config, **variables}
+        if self.index.has_doubtful_files:
+            environment |= LOCAL_FILES_ONLY
         try:
             with (
                 chdir(deployment.folder),
-                _environment({"PWD": deployment.folder, "DOCKER_CONFIG": own_config, **variables}),
+                _environment(environment),
             ):
                 home = os.environ.get("HOME", "")
                 model = compose_of(self._client, "", deployment).model()

@@ -219,6 +219,7 @@ class _Backup:
             fixed_subnets=objects.with_fixed_subnets(networks, containers),
             differences=[*differences, *(files.warnings if files else ())],
             unsaved=[*map(with_reason, inventory.unsaved()), *unsaved_files(inventory, self._job)],
+            has_doubtful_files=not services,
         )
 
     def _announce(self, index: Index) -> None:

@@ -25,6 +25,7 @@ from engine.cli.plugins.backup.project_files import ProjectFiles, read_files, re
 from engine.cli.plugins.backup.restic import HOST_BACKUP, Restic
 from engine.cli.plugins.backup.save import Job, back_up, path_of, print_plan, report_failure, unsaved_files
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
+from engine.cli.plugins.compose import LOCAL_FILES_ONLY
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.plugin import FAILED
 from engine.cli.plugins.projects import COMPOSE, first_containers, service_containers
@@ -126,6 +127,7 @@ def _find_files(client: Client, project: str) -> ProjectFiles | None:
     own_volumes = {volume["Name"] for volume in _volumes(client) if _project_of(volume) == project}
 
     def read() -> object:
+        os.environ.update(LOCAL_FILES_ONLY)
         return msgspec.to_builtins(
             _without_new_data(read_files(client, project, known, rows), known, rows, own_volumes)
         )
