@@ -40,6 +40,8 @@ def test_a_host_with_two_users_and_shared_folders_comes_back(site: Path) -> None
         old.write("alice/album/live.yaml", {"services": {"app": {"environment": {"MODE": "live"}}}})
         old.add_home()
         old.run("cd alice/album; HOME=$(dirname $PWD) docker compose -f compose.yaml -f live.yaml up -d")
+        old.write("sudo/compose.yaml", {"services": {"app": service(volumes=["~/notes:/notes"])}})
+        old.run("mkdir -p bert/notes; echo note > bert/notes/a; cd sudo; HOME=$PWD/../bert docker compose up -d")
         old.deploy("files", {"app": service(volumes=["../pool:/pool"], labels={"ishmael.snapshot": "-/pool"})})
         old.deploy("player", {"app": service(volumes=["../pool/music:/music:ro"])})
         old.deploy(
@@ -52,7 +54,7 @@ def test_a_host_with_two_users_and_shared_folders_comes_back(site: Path) -> None
         old.deploy("former", {"app": service(volumes=["../pool/db/sub:/db"])})
         old.run("mv managed elsewhere; echo old > pool/db/sub/a; cd former; docker backup; docker compose down")
         old.run("echo new > pool/db/sub/a")
-        assert "5 of 5 projects" in old.night()
+        assert "6 of 6 projects" in old.night()
     lose_everything(site)
 
     with shared_server(site) as new:
@@ -63,6 +65,7 @@ def test_a_host_with_two_users_and_shared_folders_comes_back(site: Path) -> None
         assert start_commands(new.run(RESTORE)) == start_commands(output)
         new.run("\n".join(start_commands(output)))
         assert read(new, "album", "/photos/a") + read(new, "player", "/music/a") == ["photo", "song"]
+        assert read(new, "sudo", "/notes/a") == ["note"]
         assert new.run("docker exec album-app-1 sh -c 'echo $WHO $MODE'") == "alice live\n"
         assert read(new, "shop", "/db/a", "/db/sub/a") == read(new, "files", "/pool/db/a", "/pool/db/sub/a")
         assert new.run("cat pool/db/sub/a DATA/a; docker exec shop-job-1 cat /seed/a").split() == [

@@ -40,14 +40,17 @@ class Mismatch(NamedTuple):
         problem = (
             f"{self.service} would get {self.given or 'nothing'} at {self.path}, but its data is in {self.restored}"
         )
-        return f"{problem}. {self._cause(home.rstrip('/'), has_moved)}"
+        return f"{problem}. {self._cause(home, has_moved)}"
+
+    def home_of_data(self, home: str) -> str:
+        """Return the value of HOME with which a source with `~` would lead to the data, or ""."""
+        rest = self.given.removeprefix(home := home.rstrip("/"))
+        is_in_home = home and rest and is_within(self.given, home)
+        return self.restored.removesuffix(rest) if is_in_home and self.restored.endswith(rest) else ""
 
     def _cause(self, home: str, has_moved: bool) -> str:
-        rest = self.given.removeprefix(home)
-        if home and is_within(self.given, home) and rest and self.restored.endswith(rest):
-            return (
-                f"The Compose file probably uses `~`: start the project with `HOME={self.restored.removesuffix(rest)}`."
-            )
+        if other_home := self.home_of_data(home):
+            return f"The Compose file probably uses `~`: start the project with `HOME={other_home}`."
         if has_moved or self.restored != self.saved:
             return "A folder is in another place than before: name the data's place in the Compose file."
         if not self.given:

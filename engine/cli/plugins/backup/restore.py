@@ -56,10 +56,12 @@ class Start(NamedTuple):
     Attributes:
         command: A line for a shell; "" if the backup has no Compose files.
         problems: Why that command would fail, or not run the restored images on the restored data.
+        other_home: A value of HOME that may end those problems, or "".
     """
 
     command: str
     problems: Sequence[str]
+    other_home: str = ""
 
 
 def choose_backup(stored: Sequence[Stored], project: str, host: str, wanted: str) -> Stored:
@@ -316,7 +318,7 @@ class Restore:
 
     def finish(self, plan: RestorePlan, missing_images: Sequence[Image]) -> None:
         """Say what is restored, and how to start it. Raises CommandError if the project would not run on its data."""
-        command, problems = self.check(plan, missing_images)
+        command, problems, _ = self.check(plan, missing_images)
         last_line = "The backup has no Compose files. Deploy the project as you did before, under the same name."
         if command:
             last_line = f"{'When that is mended, start' if problems else 'Start'} it with: {command}"
@@ -328,8 +330,11 @@ class Restore:
             raise CommandError("\n".join([*problems, last_line]))
         say(last_line)
 
-    def check(self, plan: RestorePlan, missing_images: Sequence[Image]) -> Start:
-        """Return the command that starts the project, after comparing what it would do with what was restored."""
+    def check(self, plan: RestorePlan, missing_images: Sequence[Image], *, tries_homes: bool = False) -> Start:
+        """Return the command that starts the project, after comparing what it would do with what was restored.
+
+        With `tries_homes`, the command sets HOME if only another value leads to the data.
+        """
         problems = list(map(_advice_for_missing, missing_images))
         if (deployment := self._layout.deployment) is None:
             return Start("", [*problems, *(_advice_for_taken(image, name) for image, name, _ in self._taken_names())])
@@ -340,13 +345,16 @@ class Restore:
             start_of_owner, model_of_owner = self._compare(deployment, restored, deployment.owner_variables)
             if model_of_owner != model and len(start_of_owner.problems) <= len(start.problems):
                 start = start_of_owner
+        if tries_homes and start.other_home:
+            other, _ = self._compare(deployment, restored, {"HOME": start.other_home})
+            start = other if len(other.problems) < len(start.problems) else start
         return Start(start.command, [*problems, *start.problems])
 
     def _compare(
         self, deployment: Deployment, restored: Sequence[Place], variables: Mapping[str, str]
     ) -> tuple[Start, object]:
         """Return the start with these variables, and Compose's model, or None if Compose cannot read the files."""
-        model, needs_name = None, True
+        model, needs_name, other_home = None, True, ""
         own_config = str(config_folder(self._client.global_options).absolute())  # It has plugins, and follows HOME.
         environment = {"PWD": deployment.folder, "DOCKER_CONFIG": own_config, **variables}
         if self.index.has_doubtful_files:
@@ -360,7 +368,8 @@ class Restore:
                 model = compose_of(self._client, "", deployment).model()
                 if needs_name := model["name"] != self._project:
                     model = compose_of(self._client, self._project, deployment).model()
-            found = mismatches(self.index.inventory, restored, model, self._resolve)
+            found = list(mismatches(self.index.inventory, restored, model, self._resolve))
+            other_home = next(filter(None, (mismatch.home_of_data(home) for mismatch in found)), "")
             problems = [mismatch.describe(home, has_moved=bool(self._choices.to)) for mismatch in found]
             problems += self._broken_links()
             used = compose_model.used_images(model)
@@ -370,7 +379,7 @@ class Restore:
         settings = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
         compose = shlex.join(["docker", "compose", *deployment.options(self._project if needs_name else "")])
         command = f"cd {shlex.quote(deployment.folder)} && {settings}{compose} up -d --pull never --no-build"
-        return Start(command, problems), model
+        return Start(command, problems, other_home), model
 
     def _broken_links(self) -> Iterator[str]:
         """Yield a sentence for each link that no longer leads to its Compose file or env file, as after `--to`."""

@@ -171,7 +171,7 @@ class HostRestore:
         redeploy = "Deploy it as you did before, under the same name."
         for project, images in missing_images.items():
             restore = restores[project]
-            start = restore.check(plans[project], images)
+            start = restore.check(plans[project], images, tries_homes=True)
             problems = [*start.problems, *_about_suppliers(restore.suppliers(), self._failures)]
             if restore.index.unsaved:
                 say(f"The backup of {project} does not have: {', '.join(restore.index.unsaved)}.")
