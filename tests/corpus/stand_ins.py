@@ -93,6 +93,7 @@ def _layer(programs: dict[str, str]) -> bytes:
     with tarfile.open(fileobj=out, mode="w") as tar:
         for folder in ("stand-in", "usr", "usr/bin", "usr/local", "usr/local/bin", "var/lib", "var/lib/postgresql"):
             add(tar, folder, mode=0o755, kind=tarfile.DIRTYPE)
+        add(tar, "root", mode=0o755, kind=tarfile.DIRTYPE)  # An image with data in there would run as root.
         for folder, owner in _FOLDERS.items():
             entry = tarfile.TarInfo(folder)
             entry.type, entry.mode, entry.uid, entry.gid = tarfile.DIRTYPE, 0o755, USERS[owner], USERS[owner]
