@@ -49,7 +49,9 @@ STARTING = frozenset(
     """.split()
 )
 AMBIGUOUS = frozenset(
-    {"os.system", "subprocess.call", "subprocess.run", "multiprocessing.Process", "multiprocessing.Pool"}
+    """
+    os.system subprocess.call subprocess.run multiprocessing.Process multiprocessing.Pool multiprocessing.get_context
+    """.split()
 )
 
 
