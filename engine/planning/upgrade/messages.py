@@ -69,8 +69,7 @@ def described(changes: Mapping[str, str]) -> str:
 def about_exposed(services: Collection[str]) -> Omission:
     """Return the warning that Compose would deploy held-back versions, because a tag or the file leads to them."""
     text = f"A plain `docker compose up` would deploy that version of {listed(services)}, without a snapshot"
-    advice = "Before any `up`, put the version that runs into the file; `docker compose images` shows its id."
-    return Omission(key=EXPOSED, text=text, advice=advice)
+    return Omission(key=EXPOSED, text=text, advice="Before any `up`, put what runs into the file.")
 
 
 def exposed_by(project: str, state: UpgradeState, services: Collection[str]) -> Outcome:
