@@ -243,7 +243,8 @@ def _repeat(client: Client, arguments: Namespace, project: str, invocation: Mapp
     with _locked(client, project) as lock:
         compose, advice = freeze(client, arguments, project, invocation["ProjectFolder"])
         try:
-            return _Run(client, compose, arguments, invocation).upgrade(lock)
+            outcome = _Run(client, compose, arguments, invocation).upgrade(lock)
+            return {**outcome, "Services": list(compose.model()["services"])}
         except ChangedProjectError as error:
             raise ChangedProjectError(f"{error}{advice}") from error
 

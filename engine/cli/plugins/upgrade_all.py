@@ -14,21 +14,32 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from engine.cli.plugins.accounts import account_of
-from engine.cli.plugins.all_projects import Notice, local_client, outside_projects, report_run, writer_of_files
+from engine.cli.plugins.all_projects import (
+    NAMES_MAX,
+    Notice,
+    local_client,
+    outside_projects,
+    report_run,
+    writer_of_files,
+)
 from engine.cli.plugins.backup.index import Deployment
 from engine.cli.plugins.backup.project_files import files_in, recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import ChangedProjectError, compose_options
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED
-from engine.cli.plugins.projects import duration_of, service_containers
+from engine.cli.plugins.projects import COMPOSE, duration_of, service_containers
 from engine.lib.files import is_directory
+from engine.lib.printable import abridged
 
 _OWN_OPTIONS = ("all", "except", "min_age", "dry_run", "run", "parser")
 _RUNNING = ("running", "restarting", "paused")
 
 Repeat = Callable[[Client, Namespace, str, Mapping[str, Any]], Any]
-"""Runs the upgrade of a project with these arguments and this recorded invocation, and returns its outcome."""
+"""Runs the upgrade of a project with these arguments and this recorded invocation.
+
+It returns the outcome, with the names of the model's `Services`.
+"""
 
 
 class Result(NamedTuple):
@@ -121,7 +132,19 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
     if "Changed" in answer:
         advice = f"Check its files, and then run `{command}` as {account.user.pw_name}."
         return _skipped(project, "changed", f"{answer['Changed']} {advice}")
-    return Result(answer["ExitCode"], answer.get("Summary", ""))
+    running = {row["Labels"].get(f"{COMPOSE}service", "") for row in rows if row["State"] in _RUNNING}
+    notice = _about_other_services(project, sorted(running.difference(answer["Services"])))
+    return Result(answer["ExitCode"], answer.get("Summary", ""), notice)
+
+
+def _about_other_services(project: str, services: Sequence[str]) -> Notice | None:
+    if not services:
+        return None
+    problem = (
+        f"In {project}, {abridged(services, NAMES_MAX)} is not covered, because the last `docker upgrade` lacked it"
+    )
+    text = f"{problem}. If it has a profile, run that command again with `--profile`."
+    return Notice(text, text, project)
 
 
 def _without_record(client: Client, project: str, rows: Sequence[Any], *, is_from_elsewhere: bool) -> Result:

@@ -164,6 +164,17 @@ def test_the_advice_keeps_an_override_that_was_added_later(host: SharedHost, opt
     assert "If it was moved" in host.night() and host.warning()
 
 
+def test_a_running_service_of_another_profile_is_named_once(host: SharedHost) -> None:
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(), "search": host.service(profiles=["more"])}})
+    host.deploy("wiki")
+    host.run("wiki", "compose", "--profile", "more", "up", "-d")
+    for _ in range(2):
+        assert "In wiki, search is not covered" in host.night()
+    assert len(host.texts()) == 1
+    host.run("wiki", "upgrade", "--profile", "more")
+    assert "not covered" not in host.night()
+
+
 def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: SharedHost, tmp_path: Path) -> None:
     for tag in ("1.2.3", "1.4.0", "2.0.1", "2.1.0-rc1"):
         host.publish(tag, tag=tag)
