@@ -66,8 +66,28 @@ class Compose:
         self._is_killed = False
 
     def run(self, *words: str) -> int:
-        """Run a command with the user's terminal, and return its exit code."""
-        return subprocess.run(self.command(*words), check=False).returncode
+        """Run a command with the user's terminal if there is one, and return its exit code.
+
+        Otherwise its output passes through this process, so that it goes on if a runner's connection has closed.
+        """
+        output = None if sys.stderr.isatty() else subprocess.PIPE
+        command = self.command(*words)
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=output, stderr=output and subprocess.STDOUT
+        ) as process:
+            for _ in self._relayed_lines(process):
+                pass
+        return process.returncode
+
+    def _relayed_lines(self, process: subprocess.Popen[bytes]) -> Iterator[bytes]:
+        """Give a process the model, if it takes that as its input. Then print and yield its output."""
+        assert process.stdin is not None, "PIPE was requested"
+        with suppress(BrokenPipeError), process.stdin:  # Compose reads its files before it prints much.
+            process.stdin.write(self._input.encode())
+        for line in process.stdout or ():
+            with suppress(OSError):
+                os.write(sys.stderr.fileno(), line)
+            yield line
 
     def command(self, *words: str) -> list[str]:
         """Return the whole command line for these arguments of Compose."""
@@ -92,14 +112,9 @@ class Compose:
                 self._process = process
                 if self._is_killed:
                     self.kill()
-                assert process.stdin is not None, "PIPE was requested"
-                with suppress(BrokenPipeError), process.stdin:  # Compose reads its files before it prints much.
-                    process.stdin.write(self._input.encode())
-                for line in process.stdout or ():
+                for line in self._relayed_lines(process):
                     before, found, _ = line.decode(errors="replace").partition(_HOOK_FAILED)
                     failed_hook = before.rpartition(" ")[2] if found else failed_hook
-                    with suppress(OSError):
-                        os.write(sys.stderr.fileno(), line)
         return process.returncode, failed_hook
 
     def kill(self) -> None:
@@ -186,19 +201,33 @@ class Compose:
 class FrozenCompose(Compose):
     """Compose for a model that was read once, whatever happens to the files afterwards.
 
-    Compose does not name all files that it reads, so a container may be able to write one. Between a check and `up`, it
-    could add settings, hooks, or a `provider` that runs on the host. So `stop` and `up` get the checked model on their
-    standard input.
+    The next CI job may copy its files while this one runs. And Compose does not name all files that it reads, so a
+    container may be able to write one, and add settings, hooks, or a `provider` that runs on the host. So `build`,
+    `stop` and `up` get the checked model on their standard input.
+
+    Args:
+        arguments: The options with which the model was read.
+        folder: The folder to which Compose has related its paths.
+        inactive: The services of the profiles that are not active.
     """
 
-    def __init__(self, client: Client, arguments: Namespace, printed: str, inactive: Sequence[str]) -> None:
-        super().__init__(client, arguments)
-        self._printed = printed
+    def __init__(
+        self, client: Client, arguments: Namespace, model: Mapping[str, Any], folder: str, inactive: Sequence[str]
+    ) -> None:
+        profiles = {profile for service in model["services"].values() for profile in service.get("profiles", ())}
+        options = Namespace(
+            file=["-"],
+            project_name=[model["name"]],
+            project_directory=[folder],
+            env_file=arguments.env_file,
+            profile=sorted(profiles),
+        )
+        super().__init__(client, options)
+        self._printed = json.dumps(model)
         self._inactive = list(inactive)
-        model = self.model()
         # An optional dependency may name a service of an inactive profile, and its containers are no orphans.
-        model["services"] |= {name: {"image": "none", "profiles": ["ishmael-inactive"]} for name in inactive}
-        self._input = _document(model)
+        placeholders = {name: {"image": "none", "profiles": ["ishmael-inactive"]} for name in inactive}
+        self._input = _document({**model, "services": {**model["services"], **placeholders}})
 
     def model(self) -> Any:
         return json.loads(self._printed)
@@ -208,7 +237,7 @@ class FrozenCompose(Compose):
 
 
 def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> tuple[FrozenCompose, str]:
-    """Read the files of a project once. `folder` is the one to which Compose relates their paths.
+    """Read the files of a project once, for a timer. `folder` is the one to which Compose relates their paths.
 
     Returns:
         Compose for that model, and advice about variables that are not set, as a sentence after a space, or "".
@@ -240,12 +269,5 @@ def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> t
     if model["name"] != project:
         raise ChangedProjectError(f"its files now name another project.{advice}")
     services = read(*_ALL_SERVICES).stdout.split()
-    options = Namespace(
-        file=["-"],
-        project_name=[project],
-        project_directory=[folder],
-        env_file=arguments.env_file,
-        profile=sorted({profile for service in model["services"].values() for profile in service.get("profiles", ())}),
-    )
     inactive = [name for name in services if name not in model["services"]]
-    return FrozenCompose(client, options, done.stdout, inactive), advice
+    return FrozenCompose(client, arguments, model, folder, inactive), advice

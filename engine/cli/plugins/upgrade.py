@@ -16,12 +16,12 @@ from argparse import Namespace
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
-from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, freeze
+from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
 from engine.cli.plugins.compose_files import check_same_files, invocation_of
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
@@ -41,23 +41,22 @@ _COMMANDS = {
 }
 
 
-class _Lock(NamedTuple):
-    lock_id: str
-    has_waited: bool
-
-
 class _Run:
     """One run for a project. Methods raise CommandError.
 
     Args:
-        recorded: The `Invocation` that `docker upgrade --all` repeats; None for a person's run.
+        invocation: How Compose was called, as the engine records it (`Invocation`).
+        is_repeated: It is a part of `docker upgrade --all`.
 
     Attributes:
         has_begun: The engine has begun an upgrade, and so records the outcome itself.
     """
 
-    def __init__(self, client: Client, compose: Compose, arguments: Namespace, recorded: object = None) -> None:
-        self._recorded = recorded
+    def __init__(
+        self, client: Client, compose: FrozenCompose, arguments: Namespace, invocation: object, *, is_repeated: bool
+    ) -> None:
+        self._invocation = invocation
+        self._is_repeated = is_repeated
         self._client = client
         self._compose = compose
         self._arguments = arguments
@@ -66,20 +65,14 @@ class _Run:
         self.has_begun = False
         self._is_applied = False
 
-    def upgrade(self, lock: _Lock) -> Any:
+    def upgrade(self, lock_id: str) -> Any:
         """Return the outcome."""
         arguments = self._arguments
-        if lock.has_waited:
-            self._model = self._compose.model()
-            if self._model["name"] != self.name:
-                raise CommandError(f"The Compose file no longer names the project {self.name}. Try again.")
-        if not self._recorded:
-            check_same_files(self._client, self._compose, self._arguments, self.name)
-        request = self._request() | {"Lock": lock.lock_id}
+        request = self._request() | {"Lock": lock_id}
         preview = self._client.post_json(_path(self.name, "plan"), request)
         if preview["Changed"]:
             raise ChangedProjectError(f"{preview['Changed']}.")
-        if not (arguments.dry_run or self._recorded):
+        if not (arguments.dry_run or self._is_repeated):
             request |= self._build(preview["Selected"], preview["Missing"], may_pull=not request["MinAge"])
         if preview["Registries"]:
             say(f"Asking the registries about the images of {self.name}.")
@@ -133,9 +126,9 @@ class _Run:
             "DryRun": arguments.dry_run,
             "Timeout": duration_of("--timeout", arguments.timeout),
             "MinAge": duration_of("--min-age", arguments.min_age),
-            "Invocation": self._recorded or invocation_of(self._compose, arguments),
+            "Invocation": self._invocation,
             "ModelHash": compose_model.hash_of(model),
-            "IsRepeated": bool(self._recorded),
+            "IsRepeated": self._is_repeated,
         }
 
     def _pull(self, images_by_service: Mapping[str, Sequence[str]]) -> dict[str, str]:
@@ -227,23 +220,33 @@ class _Run:
 
 def upgrade_project(client: Client, arguments: Namespace) -> Any:
     """Run `docker upgrade` for one project, and return its outcome. Raises CommandError."""
-    run = None
+    name, run = "", None
     try:
-        run = _Run(client, Compose(client, arguments), arguments)
-        with _locked(client, run.name) as lock:
-            return run.upgrade(lock)
+        compose = Compose(client, arguments)
+        name = compose.model()["name"]
+        with _locked(client, name) as lock_id:
+            model = compose.model()  # The files may have changed during the wait for another run.
+            if model["name"] != name:
+                raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
+            check_same_files(client, compose, arguments, name)
+            invocation = invocation_of(compose, arguments)
+            inactive = compose.inactive_services(model)
+            frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
+            run = _Run(client, frozen, arguments, invocation, is_repeated=False)
+            return run.upgrade(lock_id)
     except (CommandError, KeyboardInterrupt) as error:
         if not (arguments.dry_run or (run and run.has_begun)):
-            _record_failure(client, run, arguments, str(error).partition("\n")[0] or "`docker upgrade` was interrupted")
+            failure = str(error).partition("\n")[0] or "`docker upgrade` was interrupted"
+            _record_failure(client, name, arguments, failure)
         raise
 
 
 def _repeat(client: Client, arguments: Namespace, project: str, invocation: Mapping[str, Any]) -> Any:
     """Repeat a recorded run for `docker upgrade --all`, and return its outcome. Raises CommandError."""
-    with _locked(client, project) as lock:
+    with _locked(client, project) as lock_id:
         compose, advice = freeze(client, arguments, project, invocation["ProjectFolder"])
         try:
-            outcome = _Run(client, compose, arguments, invocation).upgrade(lock)
+            outcome = _Run(client, compose, arguments, invocation, is_repeated=True).upgrade(lock_id)
             return {**outcome, "Services": list(compose.model()["services"])}
         except ChangedProjectError as error:
             raise ChangedProjectError(f"{error}{advice}") from error
@@ -283,19 +286,20 @@ def _error_of(command: Sequence[str]) -> str:
 
 
 @contextmanager
-def _locked(client: Client, project: str) -> Iterator[_Lock]:
-    """Wait for any other `docker upgrade` of a project, and tell the engine during the block that this one is alive."""
+def _locked(client: Client, project: str) -> Iterator[str]:
+    """Wait for any other `docker upgrade` of a project, and yield the id of the lock.
+
+    During the block, heartbeats tell the engine that this client is alive.
+    """
     messages = client.messages("POST", _path(project, "lock"))
-    has_waited = False
     for message in messages:
         if "Status" in message:
             say(message["Status"])
-            has_waited = True
         elif "Lock" in message:
             break
     else:
         raise ConnectionLostError("The connection to the engine was lost.")
-    lock = _Lock(message["Lock"], has_waited)
+    lock_id: str = message["Lock"]
     has_ended = threading.Event()
 
     def send_heartbeats() -> None:
@@ -306,20 +310,20 @@ def _locked(client: Client, project: str) -> Iterator[_Lock]:
                     return
                 if time.monotonic() >= due_at:
                     with suppress(ConnectionLostError):
-                        client.json("POST", _path(project, "heartbeat"), {"lock": lock.lock_id})
+                        client.json("POST", _path(project, "heartbeat"), {"lock": lock_id})
                     due_at = time.monotonic() + HEARTBEAT_S
 
     threading.Thread(target=send_heartbeats, daemon=True).start()
     try:
-        yield lock
+        yield lock_id
     finally:
         has_ended.set()
 
 
-def _record_failure(client: Client, run: _Run | None, arguments: Namespace, failure: str) -> None:
+def _record_failure(client: Client, name: str, arguments: Namespace, failure: str) -> None:
     """Let the engine raise its warning, because nobody may be reading this output."""
     with suppress(CommandError):  # The engine is away, or busy with this project. The user sees the first error.
-        for project in [run.name] if run else arguments.project_name[-1:] or projects_in_folder(client, arguments):
+        for project in [name] if name else arguments.project_name[-1:] or projects_in_folder(client, arguments):
             client.json("POST", _path(project, "report"), {"failure": failure})
 
 

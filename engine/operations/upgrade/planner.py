@@ -131,7 +131,7 @@ class UpgradePlanner:
             tags=run.plan.images.tags_to_set(run.plan.services),
             stop_timeout_s=limits.timeout_s + sum(EXTENSION_S_MAX if seconds < 0 else seconds for seconds in grace_s),
             timeout_ns=run.request.timeout,
-            compose_files=invocation.compose_files if invocation and run.request.is_repeated else (),
+            compose_files=invocation.compose_files if invocation else (),
         )
 
     def upgrade(self, run: Run, members: tuple[Member, ...], cause: Cause) -> Upgrade:

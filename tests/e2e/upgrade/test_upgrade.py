@@ -185,6 +185,22 @@ def test_a_run_that_lacks_a_file_or_the_name_of_the_project_says_so(deploy: Depl
     assert "To do: Run `docker upgrade -p shop`." in site.upgrade(1, "-p", "other")
 
 
+@both_versions_of_compose
+def test_files_that_change_during_a_run_are_not_deployed(deploy: Deploy, is_current: bool) -> None:
+    """The old container edits the file when the upgrade stops it, as the rsync of the next job might."""
+    script = "trap 'sed -i s/VERSION=2/VERSION=3/ /project/compose.yaml; exit' TERM; sleep 1000 & wait"
+    settings = {"volumes": [".:/project"], "labels": {"ishmael.snapshot": "-/project"}, "stop_signal": "SIGTERM"}
+    site = deploy({"app": service() | settings | {"command": shell(script)}}, is_current=is_current)
+    labels = site.inspect()["Config"]["Labels"]
+    site.app["environment"] = ["VERSION=2"]
+    site.upgrade(0)
+    config = site.inspect()["Config"]
+    assert "VERSION=3" in site.engine.out("exec", "shop-app-1", "cat", "/project/compose.yaml")
+    assert "VERSION=2" in config["Env"]
+    for label in ("com.docker.compose.project.config_files", "com.docker.compose.project.working_dir"):
+        assert config["Labels"][label] == labels[label]
+
+
 def test_the_client_needs_no_calls_of_linux(deploy: Deploy) -> None:
     site = deploy({"app": service()})
     plugin = Path(site.engine.environment["DOCKER_CONFIG"], "cli-plugins/docker-upgrade")
