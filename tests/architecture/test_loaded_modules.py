@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from tests.architecture.imports import within
+import subprocess
+import sys
+from importlib import metadata
+
+from tests.architecture.imports import ROOT, within
 from tests.support.project.loaded_modules import loaded_by
 
 
@@ -21,3 +25,16 @@ def test_the_engine_imports_nothing_for_options_that_are_off() -> None:
         "sigstore",
     )
     assert [name for name in loaded_by("engine.daemon.bootstrap") if within(name, *optional)] == []
+
+
+def test_the_plugins_for_a_runner_need_only_the_libraries_that_the_guide_installs() -> None:
+    guide = (ROOT / "docs/guides/deploy-from-ci.md").read_text()
+    installed = guide.partition("ishmael-*.whl ")[2].partition("\n")[0].split()
+    plugins = guide.partition("for plugin in ")[2].partition(";")[0].split()
+    imports = ", ".join(f"engine.cli.plugins.{plugin}" for plugin in plugins)
+    script = f"import sys; before = set(sys.modules); import {imports}; print(*sys.modules.keys() - before)"
+    loaded = {
+        name.partition(".")[0] for name in subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    }
+    providers = metadata.packages_distributions()
+    assert {name for module in loaded - {"engine"} for name in providers.get(module, ())} <= set(installed)
