@@ -12,6 +12,7 @@ from quart import Blueprint, Response
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.timer import UpgradeRecord
 from engine.aggregates.upgrade import Upgrade, UpgradeState
+from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.upgrade import Outcome
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
@@ -31,7 +32,7 @@ from engine.planning.upgrade.wanted import UpgradeRequest
 
 
 class _Built(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    images: tuple[str, ...] = ()
+    images: dict[str, ImageID] = {}
 
 
 def blueprint(runs: UpgradeRuns, rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:

@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
+from engine.cli.plugins.backup.objects import id_of_image
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
 from engine.cli.plugins.compose_files import check_same_files, invocation_of
@@ -165,10 +166,11 @@ class _Run:
             say(f"Not built again, because that needs --build: {', '.join(unbuilt)}.")
         if not wanted:
             return {}
+        names = (compose_model.image_of(self._model, name) for name in wanted)
+        images = {name: id_of_image(self._client, name) for name in names}
         try:
             failed = [name for name in wanted if self._compose.run("build", name)]
         finally:  # The tags go back only now, because one image may be built from another.
-            images = [compose_model.image_of(self._model, name) for name in wanted]
             built = self._client.post_json(_path(self.name, "built"), {"Images": images})
         return {"FailedBuilds": failed, "Built": built}
 

@@ -126,14 +126,23 @@ class LocalTags:
         for tag, image in images_by_tag.items():
             await self._registrar.tag(image, parse(tag), cause)
 
-    async def set_builds_aside(self, project: str, names: Collection[str], cause: Cause) -> dict[str, ImageID]:
-        """Put back the tags that a client's builds have just moved, and return the built image of each tag."""
+    async def set_builds_aside(
+        self, project: str, earlier_ids: Mapping[str, ImageID], cause: Cause
+    ) -> dict[str, ImageID]:
+        """Put back the tags that a client's builds have just moved, and return the built image of each tag.
+
+        `earlier_ids` has the name of each built image, with the id that it meant before, or "". A tag gets that image
+        if no container shows what runs under it, as after the prune of a job.
+        """
         views = self._store.views
         state = self._store.log.state(UPGRADE, project)
         check_unlocked(state)
-        built = {tag: local_tags.tagged_id(tag, views.images) for tag in map(local_tags.tag_of, names) if tag}
+        earlier = {tag: image_id for name, image_id in earlier_ids.items() if (tag := local_tags.tag_of(name))}
+        built = {tag: local_tags.tagged_id(tag, views.images) for tag in earlier}
         running = local_tags.running_tags(views.containers.of_scope(state.scope))
-        former = local_tags.to_put_back({tag: old for tag, old in running if tag in built}, built.values(), views)
+        earlier = {tag: old for tag, old in earlier.items() if old not in ("", built[tag])}
+        earlier |= {tag: old for tag, old in running if tag in built}
+        former = local_tags.to_put_back(earlier, built.values(), views)
         moves = [TagMove(tag=tag, old=old, new=built[tag]) for tag, old in former.items()]
         command = NoteImages(
             project=project,

@@ -137,8 +137,7 @@ class UpgradePlan:
         wanted = self._wanted[name]
         containers = self._deployed.get(name, [])
         if self._is_pruned_job(name):
-            is_held = any(version.settings for version in self._held_versions_of(name))
-            return "new version" if is_held else ""
+            return self._change_of_pruned_job(name)
         if not containers and self._request.is_repeated:  # It was in the recorded model, so it was removed or pruned.
             return ""
         if not containers or not wanted.replicas:
@@ -153,6 +152,15 @@ class UpgradePlan:
             if sorted(point.image_id for point in container.mounts if point.image_id) != mounted_ids:
                 return "new mounted image"
         return self._change_of_settings(name)
+
+    def _change_of_pruned_job(self, name: str) -> str:
+        """No container shows what such a job has run, so it runs again, unless the model is known to be the same."""
+        image = self._wanted[name].image
+        if any(version.settings for version in self._held_versions_of(name)):
+            return "new version"
+        if tagged_id(image, self._views.images) not in ("", self.images.id_of(image)):
+            return "new image"
+        return "" if self._request.is_repeated else "its container was removed"
 
     def _change_of_settings(self, name: str) -> str:
         """Like `_change_of`, for a service that has containers, and without regard to their images."""

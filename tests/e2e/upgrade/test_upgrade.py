@@ -201,6 +201,22 @@ def test_files_that_change_during_a_run_are_not_deployed(deploy: Deploy, is_curr
         assert config["Labels"][label] == labels[label]
 
 
+def test_a_pruned_job_gets_its_new_build_and_its_tag_back_after_a_failure(deploy: Deploy, tmp_path: Path) -> None:
+    def release(program: str) -> None:
+        (tmp_path / "job/Dockerfile").write_text(f'FROM busybox\nCMD ["{program}"]\n')
+
+    (tmp_path / "job").mkdir()
+    release("true")
+    app = service(depends_on={"job": {"condition": "service_completed_successfully"}})
+    site = deploy({"app": app, "job": {"build": str(tmp_path / "job")}}, is_current=False)
+    good_id = site.engine.json("/images/shop-job/json")["Id"]
+    site.engine.cli("container", "prune", "-f")
+    release("false")
+    assert "job has exited with code 1" in site.upgrade(3, "--build")
+    assert site.engine.json("/images/shop-job/json")["Id"] == good_id
+    assert "job was rolled back before" in site.upgrade(1, "--build")
+
+
 def test_the_client_needs_no_calls_of_linux(deploy: Deploy) -> None:
     site = deploy({"app": service()})
     plugin = Path(site.engine.environment["DOCKER_CONFIG"], "cli-plugins/docker-upgrade")

@@ -164,11 +164,13 @@ def test_a_service_is_left_out_if_one_of_an_inactive_profile_uses_its_network(te
     tell(story, active | {"torrent": Service(network_of="vpn", depends_on={"vpn": STARTED})})
 
 
-def test_a_job_whose_container_was_pruned_is_no_change_and_runs_with_its_part(tell: Any) -> None:
+def test_a_job_whose_container_was_pruned_runs_once_more(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.world.ask("POST", "/containers/prune", status=200)
+        assert "migrate" in (await started_by(shop, SHOP))[0]
         names, output = await started_by(shop, SHOP)
-        assert names == "" and "is up to date" in output and "the jobs migrate" in output
+        assert names == "" and "is up to date" in output
+        await shop.world.ask("POST", "/containers/prune", status=200)
         assert (await started_by(shop, GOOD))[0] == "app db migrate"
         assert (await shop.roll_back()).exit_code == 0
         assert "was updated: app" in (await shop.upgrade(changed(GOOD, "app"))).message

@@ -150,7 +150,7 @@ def run(folder: Path, seed: int, plan: dict[int, str]) -> int:
         old_image = await shop.add_image("app", "old")
         await shop.install(old)
         new_image = await shop.add_image("app", "new")
-        built = (await world.ask("POST", "/upgrades/shop/built", {"Images": ["app"]})).json
+        built = (await world.ask("POST", "/upgrades/shop/built", {"Images": {"app": ""}})).json
         options = {"Built": built, "Online": is_online}
         before = await shop.ps()
         shop.network_hash = "2" if changes_network else "1"

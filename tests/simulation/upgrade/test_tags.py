@@ -56,7 +56,7 @@ def test_each_message_says_if_compose_would_still_deploy_the_version(tell: Any, 
 @pytest.mark.parametrize("remedy", ["retry", "rmi", "build of the old source"])
 def test_a_built_image_that_is_not_deployed_is_set_aside(tell: Any, remedy: str) -> None:
     async def report_build(shop: Shop) -> Any:
-        return (await shop.world.ask("POST", "/upgrades/shop/built", {"Images": ["app"]}, status=200)).json
+        return (await shop.world.ask("POST", "/upgrades/shop/built", {"Images": {"app": ""}}, status=200)).json
 
     async def story(shop: Shop) -> None:
         old, new = await install(shop)
