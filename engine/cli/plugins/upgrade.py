@@ -227,20 +227,25 @@ def upgrade_project(client: Client, arguments: Namespace) -> Any:
         compose = Compose(client, arguments)
         name = compose.model()["name"]
         with _locked(client, name) as lock_id:
-            model = compose.model()  # The files may have changed during the wait for another run.
-            if model["name"] != name:
-                raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
-            check_same_files(client, compose, arguments, name)
-            invocation = invocation_of(compose, arguments)
-            inactive = compose.inactive_services(model)
-            frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
-            run = _Run(client, frozen, arguments, invocation, is_repeated=False)
+            run = _prepare(client, compose, arguments, name)
             return run.upgrade(lock_id)
     except (CommandError, KeyboardInterrupt) as error:
         if not (arguments.dry_run or (run and run.has_begun)):
             failure = str(error).partition("\n")[0] or "`docker upgrade` was interrupted"
             _record_failure(client, name, arguments, failure)
         raise
+
+
+def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) -> _Run:
+    """Read the files for a person's run. They may have changed during the wait for the lock. Raises CommandError."""
+    model = compose.model()
+    if model["name"] != name:
+        raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
+    check_same_files(client, compose, arguments, name)
+    invocation = invocation_of(compose, arguments)
+    inactive = compose.inactive_services(model)
+    frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
+    return _Run(client, frozen, arguments, invocation, is_repeated=False)
 
 
 def _repeat(client: Client, arguments: Namespace, project: str, invocation: Mapping[str, Any]) -> Any:
