@@ -12,7 +12,7 @@ from engine.aggregates import backup, upgrade
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Recorded
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UpgradeState
-from engine.planning.upgrade.messages import described
+from engine.planning.upgrade.messages import command_of, described
 from replay.explain.container.facts import why
 from replay.explain.explanation import Change, Explanation
 from replay.log.lookup import project_containers
@@ -98,7 +98,8 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
         if last.paused_services:
             yield "only paused", ", ".join(last.paused_services)
     if held := sorted({version.service for version in state.held_versions}):
-        yield "held back", f"versions of {', '.join(held)} that were rolled back; `docker upgrade --retry` deploys one"
+        command = f"{command_of(is_online=last is not None and last.is_online)} --retry"
+        yield "held back", f"versions of {', '.join(held)} that were rolled back; `{command}` deploys one"
 
 
 def _about_backups(state: backup.BackupState, times: LocalTime) -> Iterator[Fact]:

@@ -57,6 +57,11 @@ def listed(names: Iterable[str]) -> str:
     return abridged(sorted(set(names)), NAMES_MAX)
 
 
+def command_of(*, is_online: bool) -> str:
+    """Return the command for a piece of advice. Without `--online`, a failure would take customers' writes back."""
+    return "docker upgrade --online" if is_online else "docker upgrade"
+
+
 def utc_minute(time_ns: int) -> str:
     return f"{datetime.fromtimestamp(time_ns // SECOND_NS, UTC):%Y-%m-%d %H:%M} UTC"
 
@@ -281,7 +286,7 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         outcome = _outcome(project, [result, *data], list(_about_lost_writes(state)), facts.omissions, breakage)
         return replace(outcome, details=tuple(map(_line, details)), reasons=(*outcome.reasons, HELD))
 
-    command = "docker upgrade --online" if upgrade.is_online else "docker upgrade"
+    command = command_of(is_online=upgrade.is_online)
     verb = "was interrupted" if failure.is_interruption else "has failed"
     result = f"The upgrade of {project} {verb}, and the old version works again"
     advice = []

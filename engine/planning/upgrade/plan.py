@@ -38,7 +38,7 @@ from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.local_tags import has_its_tags, running_tags, tag_of, tagged_id
 from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
-from engine.planning.upgrade.messages import HELD, WAITING, about_exposed, described, listed, utc_minute
+from engine.planning.upgrade.messages import HELD, WAITING, about_exposed, command_of, described, listed, utc_minute
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
@@ -86,6 +86,7 @@ class UpgradePlan:
     def __init__(self, state: UpgradeState, request: UpgradeRequest, facts: Facts, views: Views) -> None:
         self._state = state
         self._request = request
+        self._command = command_of(is_online=request.online)
         self._facts = facts
         self._views = views
         self._covered = list(map(data_of, facts.inventory.trees(Method.SNAPSHOT)))
@@ -303,7 +304,9 @@ class UpgradePlan:
             broken = listed(
                 name for name, deployed in containers if self._baseline(deployed) in (*_UNWELL, Baseline.FAILED)
             )
-            advice = f"{broken} does not work. Repair it, or run `docker upgrade --retry`." if broken else ""
+            advice = f"{broken} does not work. Repair it, or run `{self._command} --retry`." if broken else ""
+            if self._request.online and not advice:  # A job of CI has failed, and somebody waits for its release.
+                advice = "Deploy another version, or repeat the command with `--retry`."
             text = f"{subject} the new version of {listed(held)} was rolled back before"
             yield self._by_choice(HELD, text, advice)
             if waiting := {name: self._own_changes[name] for name in part if name in self._own_changes.keys() - held}:
@@ -334,7 +337,7 @@ class UpgradePlan:
         for image in sorted(filter(self.images.set_aside, images)):
             image_id = short(self.images.set_aside(image).removeprefix("sha256:"))
             text = f"{subject} an earlier run has set the new image of {image} aside"
-            advice = f"Deploy it with `docker upgrade --retry`, or remove it with `docker rmi {image_id}`."
+            advice = f"Deploy it with `{self._command} --retry`, or remove it with `docker rmi {image_id}`."
             yield refusal(f"aside {image}", text, advice)
 
     def _about_switches(self, name: str, subject: str) -> Iterator[Omission]:
@@ -345,13 +348,13 @@ class UpgradePlan:
             is_mounted = any(mount.service == name and mount.is_writable for mount in entry.mounts)
             if entry.category is Category.PARTIAL_FILE and entry.obstacle is not None and is_mounted:
                 text = f"{subject} a new container would lack a part of the data in {entry.name}"
-                advice = f"{entry.obstacle.problem}. To do without that part, run `docker upgrade --retry {name}`."
+                advice = f"{entry.obstacle.problem}. To do without that part, run `{self._command} --retry {name}`."
                 yield refusal(f"partial {entry.source}", text, advice)
         for switch in self._switches(name):
             if danger := danger_of(switch, self._facts.empty):
                 advice = (
                     "Check the Compose file, and variables such as HOME. "
-                    f"To start {name} without those files, run `docker upgrade --retry {name}`."
+                    f"To start {name} without those files, run `{self._command} --retry {name}`."
                 )
                 yield refusal(f"switch {name} {switch.path}", f"{subject} {danger}", advice)
 
@@ -466,7 +469,7 @@ class UpgradePlan:
             written = self._mounted_by([name], writable=True)
             if data := next((data for data in written if any(overlap(data, other) for other in shared)), None):
                 text = f"{name} is no longer in the Compose file, and a new service would share {data.name} with it"
-                yield refusal(f"orphan {name}", text, f"Remove {name} with `docker upgrade --remove-orphans`.")
+                yield refusal(f"orphan {name}", text, f"Remove {name} with `{self._command} --remove-orphans`.")
         for container in self._views.containers:
             labels = container.config.labels
             is_running = (

@@ -86,6 +86,7 @@ def test_an_online_upgrade_restarts_only_what_changes_and_leaves_the_data(deploy
 
     site.app |= {"command": shell(f"{MIGRATE}; exit 1"), "restart": "no"}
     assert "`docker rollback --with-data --to 2 shop`" in site.upgrade(3, "--online")
+    assert "`docker upgrade --online --retry`" in site.engine.out("why", "shop")
     assert (site.rows, started_at(site, "db")) == ({"order", "migrated"}, starts["db"])
     command = site.engine.out("rollback", "--with-data", "shop").rpartition("To see those writes, run `docker ")[2]
     assert site.rows == {"order"} and "VERSION=2" in site.inspect()["Config"]["Env"]
