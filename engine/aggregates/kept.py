@@ -200,7 +200,7 @@ class ObjectKept(Event, frozen=True, kw_only=True):
     """
 
     NAME: ClassVar[str] = "kept.added"
-    SCHEMA: ClassVar[int] = 2
+    SCHEMA: ClassVar[int] = 3
     removed: RemovedObject
     by: Cause
     at: int

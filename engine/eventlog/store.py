@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from engine.aggregates.catalog import CONTAINER, IMPORT
-from engine.aggregates.container.state import ContainerState
+from engine.aggregates.container.state import ContainerState, with_config_secrets
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.aggregates.system import imports
 from engine.aggregates.values.container.track_record import Requester
@@ -25,7 +25,7 @@ from engine.lib.concurrency.backoff import Backoff, reporting_to
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.lib.entropy import Entropy
-from engine.lib.errors import StuckError
+from engine.lib.errors import DriverError, StuckError
 from engine.planning.claims import Claims
 from engine.projections.views import Views
 
@@ -77,6 +77,21 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
     def env(self, state: ContainerState) -> tuple[str, ...]:
         """Return a container's decrypted environment."""
         return decrypt_strings(self.vault, state.env)
+
+    def unsealed(self, state: ContainerState) -> ContainerState:
+        """Return a container with its arguments and secret labels decrypted. Never write it to the event log.
+
+        Raises:
+            DriverError: The container's key is lost.
+        """
+        return with_config_secrets(state, self.vault.decrypt)
+
+    def unsealed_if_possible(self, state: ContainerState) -> ContainerState:
+        """Like `unsealed`, but keep the placeholders if the key is lost, so that one container cannot fail a list."""
+        try:
+            return self.unsealed(state)
+        except DriverError:
+            return state
 
     def requester(self, cause: Cause) -> Requester:
         """Return what a container records about a request."""

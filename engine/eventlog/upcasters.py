@@ -59,8 +59,18 @@ def _object_kept_1(event: dict[str, Any]) -> dict[str, Any]:
     return event | {"removed": removed | {"image": old | msgspec.to_builtins(fields)}}
 
 
+def _without_config_secrets(event: dict[str, Any]) -> dict[str, Any]:
+    """Change nothing: the older version has a container's arguments in the clear, which is still valid.
+
+    The version was raised so that an older engine refuses the log. It would start a container without its arguments.
+    """
+    return event
+
+
 UPCASTERS: Upcasters = {
     ("build.step_done", 1): _step_done_1,
     ("build.step_done", 2): _step_done_2,
+    ("container.created", 1): _without_config_secrets,
     ("kept.added", 1): _object_kept_1,
+    ("kept.added", 2): _without_config_secrets,
 }

@@ -54,6 +54,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     layers: tuple[ChainID, ...]
     config: ContainerConfig
     env: EncryptedValue | None
+    config_secrets: EncryptedValue | None = None
     log_secrets: EncryptedValue | None = None
     mount_secrets: EncryptedValue | None = None
     host: HostConfig

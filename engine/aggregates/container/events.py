@@ -59,12 +59,17 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 class ContainerCreated(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "container.created"
+    SCHEMA: ClassVar[int] = 2
     at: int
     name: str
     image_id: ImageID
     layers: tuple[ChainID, ...]
     config: ContainerConfig
     env: EncryptedValue | None = None
+    config_secrets: EncryptedValue | None = None
+    """The arguments of the command and of the health check, and the values of the labels `annotation.*`. `config` has
+    `<sealed>` in their place. Version 1 had them in `config`.
+    """
     log_secrets: EncryptedValue | None = None
     mount_secrets: EncryptedValue | None = None
     host: HostConfig

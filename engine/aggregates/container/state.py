@@ -18,6 +18,7 @@ from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.secrets import ConfigSecrets, joined_config
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
@@ -50,6 +51,13 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
         The result never exceeds the stop's timeout, even if the host's clock was set back.
         """
         return max(0, min(self.deadline - now_ns, self.deadline - self.at))
+
+
+def with_config_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
+    """Return the state with the arguments and secret labels in `config` decrypted. Never write it to the event log."""
+    if state.config_secrets is None or (plaintext := decrypt(state.config_secrets)) is None:
+        return state
+    return replace(state, config=joined_config(state.config, msgspec.json.decode(plaintext, type=ConfigSecrets)))
 
 
 def with_log_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
@@ -109,6 +117,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     layers: tuple[ChainID, ...] = ()
     config: ContainerConfig = ContainerConfig()
     env: EncryptedValue | None = None
+    config_secrets: EncryptedValue | None = None
+    """The values for which `config` has placeholders, such as the arguments of the command."""
     log_secrets: EncryptedValue | None = None
     """The secret options of the log driver, a JSON object."""
     mount_secrets: EncryptedValue | None = None
@@ -448,6 +458,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         layers=event.layers,
         config=event.config,
         env=event.env,
+        config_secrets=event.config_secrets,
         log_secrets=event.log_secrets,
         mount_secrets=event.mount_secrets,
         host=event.host,

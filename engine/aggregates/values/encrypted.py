@@ -11,6 +11,9 @@ from collections.abc import Callable
 
 import msgspec
 
+PLACEHOLDER = "<sealed>"
+"""Stands for a secret in the readable copy of a setting, whose real value is stored beside it, encrypted."""
+
 
 class EncryptedValue(msgspec.Struct, frozen=True, kw_only=True):
     """A value encrypted with AES-256-GCM.

@@ -7,6 +7,7 @@ daemon/list.go.
 from __future__ import annotations
 
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.secrets import has_secret_labels
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.api.serializers.containers import ports_rows
 from engine.lib.errors import Reason, Rejected
@@ -43,7 +44,11 @@ HEALTHS = ("none", "starting", "healthy", "unhealthy")
 
 
 class ContainerFilter:
-    """A filter over the current projections. Raises Rejected(INVALID) for unknown keys and values."""
+    """A filter over the current projections. Raises Rejected(INVALID) for unknown keys and values.
+
+    Attributes:
+        reads_secrets: Whether it names a label whose value is encrypted, so that `accepts` needs decrypted states.
+    """
 
     def __init__(self, filters: Filters, views: Views) -> None:
         self._filters = filters.validate(ACCEPTED)
@@ -53,6 +58,7 @@ class ContainerFilter:
                 if value not in allowed:
                     message = f"invalid value for {noun} ({value}): must be one of {', '.join(allowed)}"
                     raise Rejected(Reason.INVALID, f"invalid filter '{key}={value}': {message}")
+        self.reads_secrets = has_secret_labels(filters.get("label"))
         self._is_task = filters.boolean("is-task", default=False)
         self._published = self._port_bitmaps("publish")
         self._exposed = self._port_bitmaps("expose")

@@ -13,7 +13,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.containers import status_text, summary
 from engine.api.serializers.image_manifests import manifest_descriptor
-from engine.projections.views import Views
+from engine.eventlog.store import StateStore
 
 
 class _Row(msgspec.Struct, frozen=True):
@@ -30,8 +30,9 @@ class _Row(msgspec.Struct, frozen=True):
 class ContainerRows:
     """The cached rows of one engine's API: the last one of each container."""
 
-    def __init__(self, views: Views, data_root: str, *, shows_manifests: bool = True) -> None:
-        self._views = views
+    def __init__(self, store: StateStore, data_root: str, *, shows_manifests: bool = True) -> None:
+        self._store = store
+        self._views = store.views
         self._data_root = data_root
         self._shows_manifests = shows_manifests
         self._rows: dict[str, _Row] = {}
@@ -62,7 +63,7 @@ class ContainerRows:
 
     def _document(self, state: ContainerState, api_version: tuple[int, int]) -> dict[str, Any]:
         document = summary(
-            state.in_data_root(self._data_root),
+            self._store.unsealed_if_possible(state).in_data_root(self._data_root),
             now_ns=0,
             image_name=image_name(state, self._views.images),
             networks=self._views.networks,

@@ -23,6 +23,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.secrets import split_config
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, short
 from engine.aggregates.values.image.platform import fallbacks
@@ -170,11 +171,14 @@ class ContainerCreator:
                 await self._images.enforcer.check_use(point.source, self._store.views.images.find(point.image_id))
 
     async def _with_encrypted_secrets(self, command: CreateContainer, env: Sequence[str]) -> CreateContainer:
-        """Encrypt the environment, and the secret options of networks and of the log driver."""
+        """Encrypt the environment, the arguments, and the secret options of networks and of the log driver."""
         vault = self._store.vault
         container_id = command.container_id
         networks = [await encrypt_attachment(vault, container_id, attachment) for attachment in command.networks]
         command = replace(command, networks=tuple(networks))
+        config, config_secrets = split_config(command.config)
+        if config_secrets is not None:
+            command = replace(command, config=config, config_secrets=await self._encrypt(container_id, config_secrets))
         log_config = command.host.log_config
         public, secret = split_secrets(log_config.config or {})
         if secret:

@@ -55,10 +55,8 @@ class ContainerPruner:
             removed: list[str] = []
             reclaimed_bytes = 0
             for state in self._store.views.containers.newest_first():
-                if not (
-                    selection.matches(state.created_at, state.config.labels)
-                    and is_selected_by_name(filters, state.name)
-                ):
+                labels = self._store.unsealed_if_possible(state).config.labels
+                if not (selection.matches(state.created_at, labels) and is_selected_by_name(filters, state.name)):
                     continue
                 await trio.lowlevel.checkpoint()  # A dry run may not wait for anything else.
                 check = self._store.claims.guard(deleter_of(filters), (ObjectKind.CONTAINER, state.container_id))

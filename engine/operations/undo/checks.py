@@ -276,7 +276,7 @@ def _has_secrets(record: KeptState) -> bool:
     if created is None:
         return bool(record.removed.key_owner)
     attachments = (attachment.secrets for attachment in created.networks)
-    return any((created.env, created.log_secrets, created.mount_secrets, *attachments))
+    return any((created.env, created.config_secrets, created.log_secrets, created.mount_secrets, *attachments))
 
 
 def _is_fixed(record: KeptState, number: int) -> bool:

@@ -115,6 +115,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         layers=state.layers,
         config=state.config,
         env=state.env,
+        config_secrets=state.config_secrets,
         log_secrets=state.log_secrets,
         mount_secrets=state.mount_secrets,
         host=state.host,

@@ -25,6 +25,7 @@ from engine.aggregates.image import image, transfer
 from engine.aggregates.network import network
 from engine.aggregates.swarm import membership
 from engine.aggregates.system import conditions, daemon, drift, prune
+from engine.aggregates.values.container.secrets import has_secret_labels
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.image.reference import familiar, familiar_name
 
@@ -67,11 +68,13 @@ class Labels(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         size: The estimated size in memory, in bytes.
         digest: Identifies large labels in files; b"" for small ones.
+        sealed_size: At most how many bytes the encrypted values add when a client gets them.
     """
 
     values: Mapping[str, str] = {}
     size: int = 0
     digest: bytes = b""
+    sealed_size: int = 0
 
     @classmethod
     def of(cls, values: Mapping[str, str]) -> Labels:
@@ -515,7 +518,7 @@ def _message(cursor: int, recorded: Recorded, draft: Draft) -> FeedMessage:
         actor_id=actor_id,
         details=details,
         labels=labels,
-        own_size=_MESSAGE_BYTES + len(action) + len(actor_id) + _size_of(details),
+        own_size=_MESSAGE_BYTES + len(action) + len(actor_id) + _size_of(details) + labels.sealed_size,
         scope="swarm" if isinstance(recorded.event, membership.ClusterChanged) else "local",
     )
 
@@ -525,10 +528,13 @@ def _size_of(attributes: Mapping[str, str]) -> int:
 
 
 def _subject(event: container.ContainerCreated) -> ContainerSubject:
+    labels = Labels.of(event.config.labels or {})
+    if event.config_secrets is not None and has_secret_labels(labels.values):
+        labels = replace(labels, sealed_size=len(event.config_secrets.box))
     return ContainerSubject(
         name=event.name.removeprefix("/"),
         image=event.config.image,
-        labels=Labels.of(event.config.labels or {}),
+        labels=labels,
         volumes=tuple(
             (mount.name, mount.driver or "local", mount.destination, mount.rw)
             for mount in event.mounts

@@ -352,7 +352,7 @@ class HealthReactor:
         self, state: ContainerState, exec_id: str, output: bytearray, started: Callable[[], None]
     ) -> int:
         """Run the probe to its end, and write its output to `output`. Call `started` when its process runs."""
-        process = await self._processes.of_exec(state, ExecSpec(), probe_command(state), ())
+        process = await self._processes.of_exec(state, ExecSpec(), probe_command(self._store.unsealed(state)), ())
         launch = ExecLaunch(
             exec_id=exec_id,
             container_id=state.container_id,

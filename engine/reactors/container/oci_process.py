@@ -143,7 +143,7 @@ class ProcessSpecs:
         node_owner = await self._user_on_host(state, rootfs) if edits.device_nodes else (0, 0)
         process = ProcessInput(
             owner_id=state.container_id,
-            config=state.config,
+            config=self._store.unsealed(state).config,
             env=(*self._legacy_links.variables(state), *self._store.env(state)),
             host=state.host,
             rootfs=rootfs,

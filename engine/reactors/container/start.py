@@ -256,7 +256,7 @@ class StartHandler:
 
     def _log_spec(self, state: ContainerState) -> LogSpec:
         return log_spec(
-            with_log_secrets(state, self._store.vault.decrypt),
+            with_log_secrets(self._store.unsealed(state), self._store.vault.decrypt),
             env=self._store.env(state),
             folder=self._network.etc.folder(state),
             hostname=socket.gethostname(),

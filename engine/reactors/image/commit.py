@@ -76,6 +76,7 @@ class ImageCommitter:
             DriverError: The layer cannot be written.
         """
         parent = self._parent(state)
+        state = self._store.unsealed(state)
         container_config = self._config_of(state)
         config = request.config or container_config
         if request.changes:

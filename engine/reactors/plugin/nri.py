@@ -110,7 +110,7 @@ class NriManager:
     def _containers(self) -> list[NriContainer]:
         return [
             replace(
-                _nri_container(state.container_id, state.name, state.config, state.host),
+                _nri_container(state.container_id, state.name, self._store.unsealed(state).config, state.host),
                 env=tuple(self._store.env(state)),
                 status=status_of(state),
                 pid=state.pid,

@@ -20,6 +20,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system import daemon
 from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved, name_key
 from engine.aggregates.values.container.config import ContainerConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.secrets import split_config
 from engine.lib.clock import SECOND_NS
 from replay.explain.container.exit_sentences import quoted_last_line, shortage_verb, size
 from replay.explain.container.held_ports import held_ports
@@ -323,6 +324,10 @@ def _differing_fields(before: c.ContainerCreated, new: c.ContainerCreated) -> It
 
 
 def _chosen(config: ContainerConfig) -> ContainerConfig:
-    """Return a configuration without the values that differ after every replacement."""
+    """Return a configuration without the values that differ after every replacement.
+
+    Arguments cannot be compared, because only the events of older engines have them in the clear.
+    """
+    config, _ = split_config(config)
     labels = {key: value for key, value in (config.labels or {}).items() if not key.startswith("com.docker.compose.")}
     return replace(config, hostname="", labels=labels)

@@ -56,6 +56,34 @@ def test_the_output_of_a_health_check_is_encrypted(engine: Engine) -> None:
     engine.cli("rm", "sick")
 
 
+def test_arguments_and_annotations_are_encrypted_and_clients_still_get_them(engine: Engine) -> None:
+    script = "echo $0; exec sleep 1000"
+    label = "annotation.manifest=starfish"
+    options = ("--health-cmd", "test starfish = star''fish", "--health-interval", "100ms", "-l", label)
+    engine.cli("create", "--name", "cache", *options, "--entrypoint", "sh", "busybox", "-c", script, "starfish")
+    engine.cli("rm", "cache")
+    engine.restart()
+    assert engine.post("/undo/restore")["Errors"] == []
+    engine.cli("start", "cache")
+    engine.wait_for(lambda: engine.json("/containers/cache/json")["State"]["Health"]["Status"] == "healthy")
+    assert engine.out("logs", "cache") == "starfish"
+    inspected = engine.json("/containers/cache/json")
+    assert inspected["Args"] == inspected["Config"]["Cmd"] == ["-c", script, "starfish"]
+    assert "starfish" in inspected["Config"]["Healthcheck"]["Test"][1]
+    listed = engine.out("ps", "--no-trunc", "--filter", f"label={label}", "--format", "{{.Command}} {{.Labels}}")
+    assert listed.count("starfish") == 2
+    assert engine.json("/system/df?verbose=1&type=container")["ContainerUsage"]["Items"][0]["Command"].endswith("fish")
+    assert label in engine.out("events", "--since", "1h", "--until", "0s", "--filter", f"label={label}")
+    engine.cli("kill", "cache")
+    engine.cli("container", "prune", "-f", "--filter", f"label!={label}")
+    assert "sh '<sealed>'" in engine.replay("sql", "select command from containers").stdout
+    assert_not_stored(engine, "starfish")
+    engine.cli("commit", "cache", "saved")
+    assert engine.json("/images/saved/json")["Config"]["Cmd"] == ["-c", script, "starfish"]
+    engine.cli("rm", "cache")
+    engine.cli("rmi", "saved")
+
+
 def test_options_of_the_volumes_of_a_service_are_encrypted(engine: Engine) -> None:
     engine.cli("swarm", "init", "--advertise-addr", "127.0.0.1")
     command = ("busybox", "sh", "-c", "df -k /b; sleep 1000")
@@ -67,17 +95,17 @@ def test_options_of_the_volumes_of_a_service_are_encrypted(engine: Engine) -> No
     engine.cli("swarm", "leave", "--force")
 
 
-def test_forgetting_erases_secrets_but_leaves_labels_and_arguments_in_the_log(engine: Engine) -> None:
+def test_forgetting_erases_secrets_but_leaves_labels_and_programs_in_the_log(engine: Engine) -> None:
     """docs/guides/undo.md lists it."""
     engine.cli("volume", "create", "-o", "type=cifs", "-o", "device=//nas/share?password=swordfish", "nas")
     assert engine.json("/volumes/nas")["Options"]["device"] == "//nas/share?password=swordfish"
-    engine.cli("create", "--name", "job", "-e", "A=swordfish", "-l", "a=public-label", "busybox", "public-argument")
+    engine.cli("create", "--name", "job", "-e", "A=swordfish", "-l", "a=public-label", "busybox", "public-program")
     engine.cli("rm", "job")
     engine.cli("volume", "rm", "nas")
     engine.forget()
     assert_not_stored(engine, "swordfish")
     exported = engine.replay("export").stdout
-    assert "public-label" in exported and "public-argument" in exported
+    assert "public-label" in exported and "public-program" in exported
 
 
 def test_no_other_user_can_read_a_file_of_the_roots_not_even_with_group_0(engine: Engine) -> None:

@@ -112,6 +112,13 @@ def test_a_kept_image_of_version_1_has_targets_and_documents() -> None:
     assert image.platforms()[index].variant == "v6"
 
 
+def test_a_container_of_version_1_keeps_its_arguments() -> None:
+    *_, created = READER.decode("container.created@1", (SAMPLES / "container.created@1.msgpack").read_bytes())
+    *_, kept = READER.decode("kept.added@2", (SAMPLES / "kept.added@2.msgpack").read_bytes())
+    assert (created.config.cmd, created.config_secrets) == (("redis-server", "--requirepass", "p"), None)
+    assert kept.removed.container == created
+
+
 def test_a_version_from_the_future_or_without_an_upcaster_is_refused() -> None:
     codec = EventCodec([Renamed], {})
     for topic in ("sample.renamed@4", "sample.renamed@1", "sample.unknown@1", "no topic at all", "sample.renamed@x"):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageAdded
-from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind, RemovedObject
+from engine.aggregates.kept import KeptState, KeptStatus, ObjectKept, ObjectKind, RemovedObject
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJECT_LABEL
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
@@ -169,6 +169,7 @@ def test_a_users_last_removal_stays_listed_while_an_earlier_one_does() -> None:
     assert over_number(records[1:], 1) == {"v2": True, "v3": True}
 
 
-def test_the_events_inside_a_record_need_no_upcaster() -> None:
+def test_the_schema_of_a_record_follows_the_events_inside_it() -> None:
     """A new schema of one of them needs an upcaster for `kept.added` too."""
-    assert {event.SCHEMA for event in (ContainerCreated, ImageAdded, NetworkCreateRequested, VolumeCreated)} == {1}
+    inside = (ContainerCreated, ImageAdded, NetworkCreateRequested, VolumeCreated)
+    assert (ObjectKept.SCHEMA, [event.SCHEMA for event in inside]) == (3, [2, 1, 1, 1])

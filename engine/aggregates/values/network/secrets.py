@@ -6,7 +6,8 @@ complete options are stored beside it, encrypted.
 
 from __future__ import annotations
 
-from engine.aggregates.values.volume.secrets import PLACEHOLDER, Options
+from engine.aggregates.values.encrypted import PLACEHOLDER
+from engine.aggregates.values.volume.secrets import Options
 
 PUBLIC_PREFIX = "com.docker.network."
 PUBLIC_OPTIONS = frozenset({"parent", "macvlan_mode", "ipvlan_mode", "ipvlan_flag", "encrypted"})

@@ -9,8 +9,8 @@ from msgspec import field
 from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import Value
+from engine.aggregates.values.encrypted import PLACEHOLDER
 from engine.aggregates.values.swarm.service import Count, Empty
-from engine.aggregates.values.volume.secrets import PLACEHOLDER
 
 
 class MountVolume(Value, frozen=True, kw_only=True):

@@ -13,11 +13,11 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import Mount
+from engine.aggregates.values.encrypted import PLACEHOLDER
 from engine.aggregates.values.volume.drivers import PLUGIN
 
 Options = Mapping[str, str]
 
-PLACEHOLDER = "<sealed>"
 PUBLIC_OPTIONS = frozenset({"type", "size", PLUGIN})
 """The options that are not secret. `device` is secret, because the address of a share can contain a password."""
 

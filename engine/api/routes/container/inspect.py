@@ -89,9 +89,7 @@ class _ContainerSerializer:
         self._drivers = drivers
         self._recent_health = recent_health
         self._store = store
-        self._rows = ContainerRows(
-            store.views, settings.config.data_root, shows_manifests=not settings.config.classic_store
-        )
+        self._rows = ContainerRows(store, settings.config.data_root, shows_manifests=not settings.config.classic_store)
 
     async def listing(self, query: Query, api_version: ApiVersion) -> list[dict[str, Any]]:
         selected = await self._select(query, api_version)
@@ -109,7 +107,9 @@ class _ContainerSerializer:
         now_ns = self._store.clock.now_ns()
         rows = []
         async for state in Yielding(views.containers.newest_first()):
-            if (include_stopped or counts_as_running(state)) and selection.accepts(state):
+            if not include_stopped and not counts_as_running(state):
+                continue
+            if selection.accepts(self._store.unsealed_if_possible(state) if selection.reads_secrets else state):
                 rows.append((state, self._rows.row(state, now_ns, api_version)))
                 if len(rows) == limit:
                     break
@@ -120,7 +120,7 @@ class _ContainerSerializer:
         store = self._store
         decrypt = store.vault.decrypt_if_possible
         networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
-        state = state.in_data_root(self._settings.config.data_root)
+        state = store.unsealed_if_possible(state).in_data_root(self._settings.config.data_root)
         masked = masked_paths(state.host, self._settings.host.traits.masked_paths)
         host = replace(state.host, masked_paths=masked) if masked else state.host
         state = replace(state, host=host, health=self._recent_health(state), networks=networks)

@@ -130,7 +130,7 @@ class DiskUsage:
         items = []
         async for state, size in Yielding(measured):
             row = container_serializers.summary(
-                state.in_data_root(self._data_root),
+                self._store.unsealed_if_possible(state).in_data_root(self._data_root),
                 now_ns=self._store.clock.now_ns(),
                 image_name=image_name(state, views.images),
                 networks=views.networks,

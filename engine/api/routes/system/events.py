@@ -15,10 +15,12 @@ from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CURSOR
 from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
+from engine.aggregates.values.container.secrets import has_secret_labels
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
@@ -71,7 +73,8 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 def blueprint(store: StateStore) -> Blueprint:
     routes = Blueprint("events", __name__)
-    encoder = MessageEncoder()
+    unseal = partial(_with_secret_labels, store)
+    encoder = MessageEncoder(unseal)
 
     @routes.get("/events")
     async def events() -> Response:
@@ -87,7 +90,7 @@ def blueprint(store: StateStore) -> Blueprint:
         if request.state.get("restriction") is None:
             return Response(stream(partial(encoder, render)), content_type=kind)
         budget: Budget = request.state["budget"]
-        return Response(budget.paced(stream(partial(_encode_restricted, budget, render))), content_type=kind)
+        return Response(budget.paced(stream(partial(_encode_restricted, budget, unseal, render))), content_type=kind)
 
     @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
     async def named_cursor(name: str) -> Response:
@@ -104,6 +107,15 @@ def blueprint(store: StateStore) -> Blueprint:
         return json_response({"Name": name, "After": log.state(CURSOR, name).existing().after})
 
     return routes
+
+
+def _with_secret_labels(store: StateStore, message: FeedMessage) -> FeedMessage:
+    """Return a message with the decrypted labels of its container. Those of a removed container stay sealed."""
+    state = store.views.containers.get(message.actor_id) if message.type == "container" else None
+    if state is None or not has_secret_labels(message.labels.values):
+        return message
+    labels = store.unsealed_if_possible(state).config.labels or {}
+    return replace(message, labels=replace(message.labels, values=labels))
 
 
 def _checked_cursor(feed: Feed, after: int | None) -> int:
@@ -166,6 +178,8 @@ def record(document: bytes) -> bytes:
     return RECORD_SEPARATOR + document + b"\n"
 
 
+Unseal = Callable[[FeedMessage], FeedMessage]
+
 Page = tuple[bytes, ...]
 """Consecutive messages in the form in which they are sent."""
 
@@ -173,7 +187,8 @@ Page = tuple[bytes, ...]
 class MessageEncoder:
     """Caches messages as bytes: each is encoded once for all clients, and clients without filters share whole pages."""
 
-    def __init__(self) -> None:
+    def __init__(self, unseal: Unseal) -> None:
+        self._unseal = unseal
         self._encode = msgspec.json.Encoder().encode
         self._documents = Cache[object, bytes](CACHED_BYTES_MAX)
         self._pages = Cache[object, Page](CACHED_BYTES_MAX)
@@ -190,7 +205,8 @@ class MessageEncoder:
         return page
 
     def _page(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
-        return tuple([render(self._document(message, query)) for message in messages if query.includes(message)])
+        unsealed = map(self._unseal, messages)
+        return tuple([render(self._document(message, query)) for message in unsealed if query.includes(message)])
 
     def _document(self, message: FeedMessage, query: EventsQuery) -> bytes:
         key = (message.cursor, query.api_version, query.after is None)
@@ -202,15 +218,16 @@ class MessageEncoder:
 
 
 def _encode_restricted(
-    budget: Budget, render: Render, messages: Sequence[FeedMessage], query: EventsQuery
+    budget: Budget, unseal: Unseal, render: Render, messages: Sequence[FeedMessage], query: EventsQuery
 ) -> Iterator[bytes]:
     """Encode messages for a restricted socket, at the client's expense; b"" for each that is left out.
 
     Filters see what the client sees, so they cannot reveal the rest.
     """
-    for message in map(shown, messages):
+    for sealed in messages:
         document = b""
         with budget.charging():
+            message = shown(unseal(sealed))
             if message is not None and query.includes(message):
                 document = render(msgspec.json.encode(_message_document(message, query)))
         yield document

@@ -90,8 +90,9 @@ def unkillable(views: Views) -> Iterator[Condition]:
 
 
 def lost_keys(store: StateStore) -> Iterator[Condition]:
-    """Report the containers whose environment cannot be decrypted, as after a copy of the data root without keys.db."""
-    if names := [state.name for state in store.views.containers if state.env and not store.vault.has_key(state.env)]:
+    """Report the containers whose secrets cannot be decrypted, as after a copy of the data root without keys.db."""
+    secrets = ((state.name, state.env or state.config_secrets) for state in store.views.containers)
+    if names := [name for name, secret in secrets if secret and not store.vault.has_key(secret)]:
         cause = f"keys.db lacks the keys of these containers, which cannot start: {listed(names)}"
         remedy = (
             "Stop the engine and put the right keys.db back. Or create them again with the same volumes, "

@@ -100,7 +100,8 @@ class LogPlugins:
     async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
         store = self._store
         decode = self._logs.plugin_decoder()
-        log = log_spec(with_log_secrets(state, store.vault.decrypt), env=store.env(state), folder="", hostname="")
+        unsealed = with_log_secrets(store.unsealed(state), store.vault.decrypt)
+        log = log_spec(unsealed, env=store.env(state), folder="", hostname="")
         since, until = (fixed_time_of(ns) if ns else _ZERO_TIME for ns in (query.since_ns, query.until_ns))
         config = {"Since": since, "Until": until, "Tail": query.tail, "Follow": query.follow and state.alive}
         request = {"Info": _info(log.subject), "Config": config}

@@ -1,0 +1,38 @@
+"""Which words of a container's command and health check stay readable in the log."""
+
+from __future__ import annotations
+
+import pytest
+
+from engine.aggregates.values.container.config import ContainerConfig, HealthConfig
+from engine.aggregates.values.container.secrets import joined_config, split_config
+
+
+def checked_by(*test: str) -> ContainerConfig:
+    return ContainerConfig(healthcheck=HealthConfig(test=test, retries=2))
+
+
+@pytest.mark.parametrize(
+    ("config", "readable"),
+    [
+        (ContainerConfig(cmd=("redis", "-a", "p")), ContainerConfig(cmd=("redis", "<sealed>"))),
+        (ContainerConfig(entrypoint=("redis",), cmd=("p",)), ContainerConfig(entrypoint=("redis",), cmd=("<sealed>",))),
+        (ContainerConfig(entrypoint=("sh", "-c", "p")), ContainerConfig(entrypoint=("sh", "<sealed>"))),
+        (checked_by("CMD", "redis-cli", "-a", "p"), checked_by("CMD", "redis-cli", "<sealed>")),
+        (checked_by("CMD-SHELL", "A=p redis-cli"), checked_by("CMD-SHELL", "<sealed>")),
+        (
+            ContainerConfig(labels={"annotation.a": "p", "b": "c"}),
+            ContainerConfig(labels={"annotation.a": "<sealed>", "b": "c"}),
+        ),
+    ],
+)
+def test_only_programs_and_ordinary_labels_stay_readable(config: ContainerConfig, readable: ContainerConfig) -> None:
+    public, secrets = split_config(config)
+    assert public == readable
+    assert secrets is not None
+    assert joined_config(public, secrets) == config
+
+
+@pytest.mark.parametrize("config", [ContainerConfig(cmd=("sh",), labels={"a": "b"}), checked_by("NONE")])
+def test_a_container_without_arguments_needs_no_encryption(config: ContainerConfig) -> None:
+    assert split_config(config) == (config, None)
