@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from engine.aggregates.container.exec import ExecState, ExecStatus
 from engine.aggregates.decider import Decider, Recorded
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.eventlog.archive import states
@@ -209,12 +210,19 @@ class _Comparison:
                 saved_state = decoder.decode(saved_states[key]) if key in saved_states else None
             except msgspec.MsgspecError:
                 saved_state = None
+            if key not in actual and self._may_have_been_thinned(saved_state):
+                continue
             if saved_state != actual.get(key):
                 self._find(self._position, finding_kind, f"{origin} differs from the log in {kind} {key}")
                 return
 
+    def _may_have_been_thinned(self, state: object) -> bool:
+        """Whether retention may have removed the events of an object that still exists: an exec that has exited."""
+        has_exited = isinstance(state, ExecState) and state.status is ExecStatus.EXITED
+        return has_exited and self._reader.archive.is_thinned_after(0)
+
     def _compare_views(self, saved: SavedViews) -> None:
-        if self._reader.archive.splits_thinned_segment(saved.position):
+        if self._reader.archive.is_thinned_after(saved.position):
             self._note(f"views.db is not compared: retention has removed events around its position @{saved.position}")
             return
         self._advance(saved.position)

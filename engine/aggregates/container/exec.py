@@ -1,6 +1,6 @@
 """An exec: an additional process in a running container.
 
-Its events have low retention, because health probes are execs and produce many. The command line is encrypted, because
+Its events have low retention, because programs run many. The command line is encrypted, because
 arguments often contain passwords.
 """
 
@@ -166,6 +166,8 @@ TRANSITIONS: dict[tuple[ExecStatus, type[Event]], tuple[ExecStatus, str]] = {
     (ExecStatus.RUNNING, ExecExited): (ExecStatus.EXITED, "supervisor"),
     (ExecStatus.CREATED, ExecRemoved): (ExecStatus.REMOVED, "exec reactor"),
     (ExecStatus.EXITED, ExecRemoved): (ExecStatus.REMOVED, "exec reactor"),
+    # Retention has removed the earlier events, which were in an older file of the archive.
+    (ExecStatus.ABSENT, ExecRemoved): (ExecStatus.REMOVED, "exec reactor"),
 }
 
 

@@ -179,28 +179,28 @@ class Archiver:
 
         All segments are thinned to one level, the oldest first, before the next level is applied.
         """
+        limit = self._policy.bytes_max
+        size = sum(segment.size for segment in self._log.archive.segments)
         for level in (Level.LOW, Level.LIVES):
             for segment in self._log.archive.segments:
-                if not self._policy.bytes_max or self._archive_bytes() <= self._policy.bytes_max:
+                if not limit or size <= limit:
                     self._warned = False
                     return
                 if segment.thinned < level:
-                    await self._thin(segment, level)
-        if self._policy.bytes_max and self._archive_bytes() > self._policy.bytes_max and not self._warned:
+                    size += (await self._thin(segment, level)).size - segment.size
+        if limit and size > limit and not self._warned:
             self._warned = True
             _LOGGER.warning(
                 "the archive has %d bytes, more than history-max-size allows: the remaining events belong to existing "
                 "objects, or are needed to verify the log",
-                self._archive_bytes(),
+                size,
             )
 
-    async def _thin(self, segment: SegmentEntry, level: Level) -> None:
+    async def _thin(self, segment: SegmentEntry, level: Level) -> SegmentEntry:
         thinned = await self._work([str(self._path), "--thin", str(segment.first), "--level", str(int(level))])
         assert isinstance(thinned, SegmentEntry)
         await self._log.add_segment(thinned)
-
-    def _archive_bytes(self) -> int:
-        return sum(segment.size for segment in self._log.archive.segments)
+        return thinned
 
     def _delete_unused_files(self) -> None:
         """Delete files that the manifest does not name, and state snapshots that are no longer needed.

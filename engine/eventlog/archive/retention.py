@@ -4,17 +4,22 @@ A rule looks at one segment. It never changes the result of a fold over the rema
 that change no state (`noted`), or a whole stream from its first to its last event, if the ids of its kind are random
 and so are never used again. The last event of a continuing stream is kept, because it has the stream's version.
 
+Execs are the exception, because the last event of one, its removal, comes minutes after its exit, and often in a later
+segment. An exec goes when it has exited, and the removal goes when its own segment is thinned. In between, a fold lacks
+an exec that has exited.
+
 Does not know: files, when a segment is old.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from engine.aggregates.container.exec import ExecCreated, ExecExited, ExecRemoved
 from engine.aggregates.decider import Decider, Retention
 from engine.eventlog.archive.segment import Commit, Row
 from engine.eventlog.codec import EventCodec, LogError, topic_of
@@ -38,8 +43,13 @@ MORTAL = frozenset({"container", "exec", "kept", "network", "refusal", "transfer
 """Kinds with random ids: an ended stream continues only with an event that needs none of the earlier ones."""
 
 
-def removable_positions(rows: Sequence[Row], deciders: Iterable[Decider[Any]], level: Level) -> set[int]:
-    """Return the positions that a level removes from a segment with these rows."""
+def removable_positions(
+    rows: Sequence[Row], deciders: Iterable[Decider[Any]], level: Level, live_before: Container[str]
+) -> set[int]:
+    """Return the positions that a level removes from a segment with these rows.
+
+    `live_before` has the streams that exist before the segment, according to the events that remain.
+    """
     if level is Level.EVERYTHING:
         return set()
     by_kind = {decider.name: decider for decider in deciders}
@@ -52,7 +62,7 @@ def removable_positions(rows: Sequence[Row], deciders: Iterable[Decider[Any]], l
     for stream, stream_rows in streams.items():
         ended = _begins_and_ends(stream, stream_rows, by_kind, codec)
         all_low = all(row[3] in low_topics for row in stream_rows)
-        if ended and (all_low or level is Level.LIVES):
+        if (ended and (all_low or level is Level.LIVES)) or _is_finished_exec(stream_rows, live_before):
             removable.update(row[0] for row in stream_rows)
         elif not all_low:
             removable.update(row[0] for row in stream_rows[:-1] if row[3] in low_topics and _changes_nothing(row))
@@ -72,6 +82,14 @@ def _is_low(event: type[msgspec.Struct]) -> bool:
 
 def _changes_nothing(row: Row) -> bool:
     return row[3].partition("@")[0].endswith(".noted")
+
+
+def _is_finished_exec(rows: Sequence[Row], live_before: Container[str]) -> bool:
+    """Whether these are an exec's events from its creation to its exit, or the removal of one that has no others."""
+    topics = (rows[0][3], rows[-1][3])
+    if topics == (topic_of(ExecRemoved), topic_of(ExecRemoved)):
+        return rows[0][1] not in live_before
+    return topics == (topic_of(ExecCreated), topic_of(ExecExited))
 
 
 def _begins_and_ends(stream: str, rows: Sequence[Row], deciders: Mapping[str, Decider[Any]], codec: EventCodec) -> bool:

@@ -83,7 +83,7 @@ class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def states_name(self) -> str:
-        """The name of the state snapshot's file. Thinning the segment does not change it."""
+        """The name of the state snapshot's file."""
         return f"{self.first:012d}-{self.last:012d}-{self.states.hex()[:12]}.states"
 
     @classmethod
@@ -260,12 +260,12 @@ class Archive:
                     missing -= in_block.keys()
         return versions
 
-    def splits_thinned_segment(self, position: int) -> bool:
+    def is_thinned_after(self, position: int) -> bool:
         """Whether retention may have removed both the beginning of a stream up to a position, and its end after it.
 
         A state that was saved at such a position cannot be continued, because it would keep that object forever.
         """
-        return any(segment.thinned and segment.first <= position < segment.last for segment in self.segments)
+        return any(segment.thinned and position < segment.last for segment in self.segments)
 
     def chain_hash_at(self, position: int) -> bytes | None:
         """Return the chain hash of the commit that ended at an archived position; None if there is no such commit."""

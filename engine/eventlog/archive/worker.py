@@ -92,11 +92,16 @@ def thin(log: Path, first: int, level: Level, deciders: Deciders = ALL_DECIDERS)
     file = archive.file(segment)
     commits = [commit for place in file.index.blocks for commit in file.commits(place)]
     rows = [row for commit in commits for row in commit.rows]
-    remaining = without(commits, removable_positions(rows, deciders, level))
-    thinned = write_segment(archive, remaining, file.index.blocks[0].chain_hash, level)
+    live_states = states.live_states_at(archive, deciders, first - 1)
+    removed = removable_positions(rows, deciders, level, live_states.states)
+    thinned = write_segment(archive, without(commits, removed), file.index.blocks[0].chain_hash, level)
     if thinned.chain_hash != segment.chain_hash:
         raise SegmentError(f"{file.path} does not match its seal, and is left unchanged")
-    return msgspec.structs.replace(thinned, states=segment.states)
+    # The old snapshot has the removed execs, and would keep them for ever once their last events are removed too.
+    if segment in states.superfluous(archive.segments):
+        return thinned
+    live_states.fold(row for row in rows if row[0] not in removed)
+    return states.save(live_states, thinned, archive.folder, deciders)
 
 
 def write_segment(archive: Archive, commits: Iterable[Commit], chain_hash: bytes, level: Level) -> SegmentEntry:

@@ -105,7 +105,7 @@ class DerivedState:
             self.projections,
             self._views,
             fingerprints=self._fingerprints,
-            chain_hash_at=lambda at: None if archive.splits_thinned_segment(at) else chain_hash_at(at),
+            chain_hash_at=lambda at: None if archive.is_thinned_after(at) else chain_hash_at(at),
         )
         self._restore_from(archive)
         catch_up([(projection, self.restored[projection.name]) for projection in self.projections], mapper, batches)

@@ -16,14 +16,14 @@ from tests.support.models.counter import CAUSE, COUNTER, Add, End, SteppingClock
 POLICY = Policy(kept_events=50, segment_events=100, low_days=0)
 
 
-async def work(arguments: list[str]) -> SegmentEntry | None:
-    """Run the worker's program in this process, with the test's counters."""
+async def work(arguments: list[str], deciders: worker.Deciders = (COUNTER,)) -> SegmentEntry | None:
+    """Run the worker's program in this process, by default with the test's counters."""
     log = Path(arguments[0])
     if arguments[1] == "--states":
-        return worker.restate(log, [COUNTER])
+        return worker.restate(log, deciders)
     if arguments[1] == "--thin":
-        return worker.thin(log, int(arguments[2]), Level(int(arguments[4])), [COUNTER])
-    return worker.archive_next(log, int(arguments[2]), [COUNTER])
+        return worker.thin(log, int(arguments[2]), Level(int(arguments[4])), deciders)
+    return worker.archive_next(log, int(arguments[2]), deciders)
 
 
 async def fill(application: Any, calls: int = 100) -> None:
