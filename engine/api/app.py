@@ -75,7 +75,9 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
             backends.refusals,
             settings,
         ),
-        inspect.blueprint(store, settings, backends.sizes, backends.recent_health, backends.inspect_drivers),
+        inspect.blueprint(
+            store, settings, backends.sizes, backends.recent_health, backends.execs, backends.inspect_drivers
+        ),
         update.blueprint(backends.containers, settings),
         streams.blueprint(backends.containers, backends.console, backends.stats),
         attach.blueprint(backends.console, backends.logs),

@@ -83,7 +83,7 @@ def create_backends(
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
-        execs=ExecOperations(store, consoles, reactors.parts.network.legacy_links, reactors.parts.specs),
+        execs=_exec_operations(store, consoles, reactors),
         files=_container_files(store, drivers, reactors),
         logs=_container_logs(store, drivers, reactors),
         stats=_start_sampler(store, drivers, nursery),
@@ -168,6 +168,11 @@ def _start_sampler(store: StateStore, drivers: Drivers, nursery: trio.Nursery) -
 def _container_files(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerFiles:
     trees = ContainerTrees(store, reactors.parts.storage, reactors.parts.specs, drivers.folders, drivers.files)
     return ContainerFiles(store, trees, drivers.files, drivers.rootfs, reactors.sizes)
+
+
+def _exec_operations(store: StateStore, consoles: Consoles, reactors: Reactors) -> ExecOperations:
+    parts = reactors.parts
+    return ExecOperations(store, consoles, parts.network.legacy_links, parts.specs, reactors.containers.execs)
 
 
 def _container_logs(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerLogs:

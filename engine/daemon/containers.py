@@ -13,7 +13,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.reactors.container.checkpoint import CheckpointHandler
 from engine.reactors.container.devices import ContainerDevices
-from engine.reactors.container.exec import ExecReactor
+from engine.reactors.container.execs.reactor import ExecReactor
 from engine.reactors.container.exits import ExitRecorder
 from engine.reactors.container.files.copy_up import CopyUpHandler
 from engine.reactors.container.files.size_limits import SizeLimits
@@ -92,7 +92,7 @@ class ContainerReactors:
         storage = parts.storage
         self.network = network
         self.health = HealthReactor(store, runtime, drivers.streams, parts.specs)
-        self._execs = ExecReactor(store, runtime, parts.specs)
+        self.execs = ExecReactor(store, runtime, parts.specs)
         self.checkpoints = CheckpointHandler(store, drivers.checkpoints)
         self.log_plugins = LogPlugins(
             store, settings.host.rules.log_drivers, drivers.plugins, drivers.plugin_files, drivers.logs
@@ -114,7 +114,7 @@ class ContainerReactors:
         self.booted = lifecycle.booted
         self.awaits_start_at_boot = handlers.policy_starts.is_expected
         self._in_order = (
-            self._execs,
+            self.execs,
             lifecycle,
             self.health,
             UnhealthyReactor(store, settings, self.health),
@@ -136,4 +136,4 @@ class ContainerReactors:
 
     def _exec_ended(self, exited: Exit) -> None:
         self.health.ended(exited)
-        self._execs.ended(exited)
+        self.execs.ended(exited)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -205,6 +206,29 @@ async def test_without_an_engine_clients_stay_attached_and_exits_are_journalled(
     async with runtime_fixture(tmp_path, layer) as port:
         assert (await port.exit_of(launch)).exit_code == 3
         assert logged(launch) == "said yes sir\n"
+
+
+async def test_a_client_does_not_wait_for_an_exec_that_a_dead_engine_has_not_started(
+    tmp_path: Path, layer: Path
+) -> None:
+    client = Client()
+    async with runtime_fixture(tmp_path, layer, engine_dies=True) as port:
+        launch = port.launch("sleep", "60")
+        await port.runtime.start(launch)
+        fd, registered = client.hand_over(), trio.Event()
+        streams = {"stdin": False, "stdout": True, "stderr": True, "multiplexed": False}
+        attach = partial(port.runtime.attach, exec_id="e" * 64, registered=registered.set, **streams)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(attach, launch.container_id, fd)
+            await registered.wait()
+            port.runtime.leave_clients_attached()
+            nursery.cancel_scope.cancel()
+        os.close(fd)
+    with trio.fail_after(DEADLINE_S):
+        assert await client.read_all() == b""
+    async with runtime_fixture(tmp_path, layer) as port:
+        await port.runtime.signal(launch.container_id, signal.SIGKILL)
+        await port.exit_of(launch)
 
 
 async def converse(port: RuntimeFixture, container_id: str, client: Client) -> None:

@@ -33,6 +33,7 @@ class ApiMachine(RequestMachine):
         self.may_restart = False
         self.has_resized = False
         self._last_exec: dict[Daemon, str] = {}
+        self._earlier_execs: list[tuple[str, dict[str, Any]]] = []
         twins.both(hosts.reset)
         twins.forget_removals()  # A container would count as an update of its namesake in the last history.
         twins.both(lambda daemon: shutil.rmtree(daemon.root / "registry/data", ignore_errors=True))
@@ -197,7 +198,11 @@ class ApiMachine(RequestMachine):
         since = time.time()
         self._last_exec.clear()
         self.compare("exec_create", *self.twins.both(create))
-        self.exec_ids.update(self._last_exec.values())
+        # The events of a repeated exec are a listed difference. Its responses are still compared.
+        if body.get("Tty") or (name, body) not in self._earlier_execs:
+            self.exec_ids.update(self._last_exec.values())
+        if self._last_exec:
+            self._earlier_execs.append((name, body))
         self.compare_events("exec", since)
 
     @recorded

@@ -160,13 +160,14 @@ class RequestMachine(TwinMachine):
     def _events(self, daemon: Daemon, since: float) -> dict[str, Any]:
         """Return the events by type and action, and their order.
 
-        Probes run at any time, so their execs are left out. The order is left out if several containers have
-        events, because dockerd handles them concurrently.
+        Probes run at any time, so their execs are left out, and so are the counts of repeated execs.
+        The order is left out if several containers have events, because dockerd handles them concurrently.
         """
         messages = [
             message
             for message in self.aliases.shown(daemon, events(daemon, self.prefix, since, time.time()))
             if not message["Action"].startswith("exec_") or message["Actor"]["Attributes"]["execID"] in self.exec_ids
+            if message["Action"] != "exec_repeat"
         ]
         actions = [f"{message['Type']} {message['Action'].partition(':')[0]}" for message in messages]
         by_action: dict[str, Any] = {

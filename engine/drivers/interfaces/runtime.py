@@ -116,7 +116,9 @@ class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
     container_pid: int = 0
     """The pid through which the user of `process` was looked up; 0 if none. The exec fails if that run has ended."""
     is_probe: bool = False
-    """A health probe. Its exit is not written to disk, and it is refused while killed execs of its container remain."""
+    """A health probe or a repeated exec. Its exit is not written to disk, and it is refused while killed execs of its
+    container remain.
+    """
 
 
 class Exit(msgspec.Struct, frozen=True, kw_only=True):

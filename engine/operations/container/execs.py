@@ -10,12 +10,12 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import EXEC
 from engine.aggregates.container.commands import RequireRunning
 from engine.aggregates.container.egress_rules import check_privileged_exec
 from engine.aggregates.container.exec import CreateExec, ExecSpec, ExecState, ExecStatus, KillExec, StartExec
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.rules import check_environment
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container import console
 from engine.aggregates.values.ids import ExecID
@@ -24,6 +24,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.notes import note
 from engine.planning.container.detach_keys import parse_detach_keys
+from engine.reactors.container.execs.reactor import ExecReactor
 from engine.reactors.container.networking.legacy_links import LegacyLinks
 from engine.reactors.container.oci_process import ProcessSpecs
 from engine.reactors.container.output.console import Consoles
@@ -62,9 +63,16 @@ class ExecOperations:
     """Creates, starts and inspects execs. Methods raise Rejected and DriverError."""
 
     def __init__(
-        self, store: StateStore, consoles: Consoles, legacy_links: LegacyLinks, processes: ProcessSpecs
+        self,
+        store: StateStore,
+        consoles: Consoles,
+        legacy_links: LegacyLinks,
+        processes: ProcessSpecs,
+        reactor: ExecReactor,
     ) -> None:
         self._store = store
+        self._reactor = reactor
+        self._repeats = reactor.repeats
         self._consoles = consoles
         self._processes = processes
         self._legacy_links = legacy_links
@@ -113,7 +121,7 @@ class ExecOperations:
             run=store.newest(state.container_id).run,
         )
         await wait_if_paused_by_snapshot(store, state.container_id)
-        await store.log.execute(require_running, command, cause=cause)
+        await self._repeats.create(command, secret, require_running, cause)
         return command.exec_id
 
     @asynccontextmanager
@@ -124,9 +132,8 @@ class ExecOperations:
             AlreadyStarted: It runs or has run, and its container is running.
             Rejected: It is unknown, or its container is stopped or paused.
         """
-        execs = self._store.views.execs
-        await wait_if_paused_by_snapshot(self._store, execs.find(exec_id).container_id)
-        state = execs.find(exec_id)
+        await wait_if_paused_by_snapshot(self._store, self._repeats.find(exec_id).container_id)
+        state = self._repeats.find(exec_id)
         self._check_startable(state)
         self._accepted.add(state.exec_id)
         try:
@@ -190,7 +197,7 @@ class ExecOperations:
                     await send_error(after.error)
 
     async def _start(self, command: StartExec, cause: Cause) -> ExecState:
-        await self._store.log.execute(command, cause=cause)
+        await self._reactor.request_start(command, cause)
         return await self._wait_for_start(command.exec_id)
 
     async def _attach(
@@ -205,6 +212,7 @@ class ExecOperations:
         labels = self._store.container(state.container_id).config.labels or {}
         if end.reason in ("gone", "cut") and labels.get(ON_EXEC_DISCONNECT_LABEL) == "kill":
             await self._wait_for_start(state.exec_id)
+            await self._repeats.move_to_log(state.exec_id)
             with suppress(Rejected):  # It has ended by itself.
                 await self._store.log.execute(KillExec(exec_id=state.exec_id), cause=cause)
         if end.reason in ("eof", "lost"):  # An exec is lost with its supervisor, and gets an exit code for that.
@@ -222,16 +230,17 @@ class ExecOperations:
         Raises:
             Rejected: CONFLICT if it does not run, or if its container is paused.
         """
-        state = self._store.views.execs.find(exec_id)
+        state = self._repeats.find(exec_id)
         if self.is_running(state):
             await self._wait_for_start(state.exec_id)
+            await self._repeats.move_to_log(state.exec_id)
         name = self._store.container(state.container_id).name
         require_running = RequireRunning(container_id=state.container_id, requested_name=name)
         await self._store.log.execute(KillExec(exec_id=state.exec_id), require_running, cause=cause)
         await self._wait_for_exit(state.exec_id)
 
     async def resize(self, exec_id: str, height: int, width: int) -> None:
-        state = self._store.views.execs.find(exec_id)
+        state = self._repeats.find(exec_id)
         if state.status is ExecStatus.CREATED and state.exec_id not in self._accepted:
             raise Rejected(Reason.INVALID, f"exec {exec_id} is not running")
         with trio.move_on_after(RESIZE_WAIT_S):
@@ -245,14 +254,18 @@ class ExecOperations:
 
         If the attached client has seen the end of the output, this first waits until the exit code is recorded.
         """
-        views = self._store.views
-        state = views.execs.find(exec_id)
+        state = self._repeats.find(exec_id)
         if state.exec_id in self._ending:
             await self._wait_for_exit(state.exec_id)
-            state = views.execs.find(exec_id)
-        if views.containers.get(state.container_id) is None:
+            state = self._repeats.find(exec_id)
+        if self._store.views.containers.get(state.container_id) is None:
             raise Rejected(Reason.NOT_FOUND, f"No such exec instance: {state.exec_id}")
         return state
+
+    def unfinished(self, container: ContainerState) -> list[ExecID]:
+        """Return the execs of a container's current run that have not ended, oldest first."""
+        states = self._repeats.unfinished(container.container_id) if container.alive else ()
+        return [state.exec_id for state in states if state.is_of_run(container.run)]
 
     def is_running(self, state: ExecState) -> bool:
         """Return whether an exec counts as running, which it does as soon as its start is requested, as in moby.
@@ -269,7 +282,7 @@ class ExecOperations:
         return list(msgspec.json.decode(self._store.vault.decrypt(state.secret))["cmd"])
 
     async def _wait_for_start(self, exec_id: ExecID) -> ExecState:
-        return await self._store.pump.outcome(EXEC, exec_id, lambda now: now.settled)
+        return await self._repeats.outcome(exec_id, lambda now: now.settled)
 
     async def _wait_for_exit(self, exec_id: ExecID) -> None:
-        await self._store.pump.outcome(EXEC, exec_id, lambda now: now.status in (ExecStatus.EXITED, ExecStatus.REMOVED))
+        await self._repeats.outcome(exec_id, lambda now: now.status in (ExecStatus.EXITED, ExecStatus.REMOVED))

@@ -27,7 +27,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.planning import transactions
 from engine.reactors.container import ids
-from engine.reactors.container.exec import exec_exited
+from engine.reactors.container.execs.reactor import exec_exited
 from engine.reactors.container.exit_messages import Message, exit_message, out_of_memory_message
 from engine.reactors.container.networking.port_mover import may_publish
 from engine.reactors.container.networking.sandbox import ContainerNetwork

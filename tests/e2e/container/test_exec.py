@@ -6,6 +6,7 @@ import json
 import socket
 import time
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -300,3 +301,60 @@ def test_exec_and_cp_use_the_whole_container_after_its_process_has_called_chroot
     engine.wait_for(lambda: engine.out("logs", "jailed"))
     assert engine.out("exec", "--user", "nobody", "jailed", "id", "-u") == "65534"
     assert engine.request("HEAD", "/containers/jailed/archive?path=/jail/bin")[0] == 200
+
+
+def probe(engine: Engine, script: str, **fields: Any) -> str:
+    """Run an exec as the kubelet does, and return its id."""
+    exec_id = engine.create_exec("host", "sh", "-c", script, AttachStdout=True, **fields)
+    with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
+        client.read_all()
+    assert not engine.json(f"/exec/{exec_id}/json")["Running"]
+    return exec_id
+
+
+def recorded_execs(engine: Engine) -> list[str]:
+    filters = {"event": ["exec_start"], "container": [engine.json("/containers/host/json")["Id"]]}
+    messages = engine.request("GET", f"/events?since=0&until=0s&filters={quote(json.dumps(filters))}")[1]
+    return [json.loads(message)["Actor"]["Attributes"]["execID"] for message in messages.splitlines()]
+
+
+def test_of_repeated_execs_the_log_gets_the_first_and_each_change(engine: Engine, host: str) -> None:
+    script = "echo checked; test ! -e /dev/shm/sick"
+    healthy = [probe(engine, script) for _ in range(3)]
+    change = probe(engine, "touch /dev/shm/sick")
+    sick = [probe(engine, script) for _ in range(3)]
+    codes = [engine.json(f"/exec/{exec_id}/json")["ExitCode"] for exec_id in (*healthy, *sick)]
+    assert codes == [0, 0, 0, 1, 1, 1]
+    assert engine.json(f"/exec/{sick[-1][:20]}/json")["ProcessConfig"]["arguments"] == ["-c", script]
+    assert recorded_execs(engine) == [healthy[0], change, sick[0]]
+    assert f"exec_repeat (execID {healthy[0][:12]}, program sh, count 2)" in engine.replay("log", "host").stdout
+    assert [engine.cli("exec", "host", "echo", "again").stdout for _ in range(3)] == 3 * ["again\n"]
+    assert len(recorded_execs(engine)) == 4
+
+
+def test_an_exec_that_differs_from_the_last_one_is_recorded(engine: Engine, host: str) -> None:
+    differences = ({}, {"Env": ["B=2"]}, {"User": "0"}, {"WorkingDir": "/"}, {"Privileged": True}, {"Tty": True})
+    expected = [probe(engine, "true", **fields) for fields in differences]
+    expected.append(engine.create_exec("host", "sh", "-c", "true", AttachStdout=True))
+    engine.post(f"/exec/{expected[-1]}/start", {"Detach": True})
+    engine.cli("restart", "-t", "0", "host")
+    expected.append(probe(engine, "true"))
+    assert recorded_execs(engine) == expected
+
+
+@pytest.mark.slow
+def test_a_repeat_is_recorded_when_it_is_killed_or_runs_long(engine: Engine, host: str) -> None:
+    script = "echo begun; test ! -e /dev/shm/slow || sleep 1000"
+    first = probe(engine, script)
+    probe(engine, "touch /dev/shm/slow")
+    killed, slow = (engine.create_exec("host", "sh", "-c", script, AttachStdout=True) for _ in range(2))
+    with hijacked(engine, f"/exec/{killed}/start", {}) as one, hijacked(engine, f"/exec/{slow}/start", {}) as other:
+        one.read_until(b"begun")
+        other.read_until(b"begun")
+        assert engine.json("/containers/host/json")["ExecIDs"] == [killed, slow]
+        engine.post(f"/exec/{killed}/kill")
+        assert engine.json(f"/exec/{killed}/json")["ExitCode"] == 137
+        assert {first, killed} < set(recorded_execs(engine))
+        engine.wait_for(lambda: slow in recorded_execs(engine))
+        engine.restart()
+        assert engine.json(f"/exec/{slow}/json")["Running"]

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CONTAINER
-from engine.aggregates.container.exec import ExecStatus
 from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
 from engine.aggregates.values.container.health import Health
 from engine.aggregates.values.container.security import masked_paths
@@ -25,6 +24,7 @@ from engine.drivers.interfaces.storage import FolderReader, RootfsReader
 from engine.eventlog.store import StateStore
 from engine.eventlog.vault import decrypt_strings
 from engine.lib.concurrency.waiting import Yielding
+from engine.operations.container.execs import ExecOperations
 from engine.operations.disk_usage import Sizes
 from engine.planning.container.status import counts_as_running
 from engine.reactors.settings import LiveSettings
@@ -46,10 +46,15 @@ class InspectDrivers(NamedTuple):
 
 
 def blueprint(
-    store: StateStore, settings: LiveSettings, sizes: Sizes, recent_health: RecentHealth, drivers: InspectDrivers
+    store: StateStore,
+    settings: LiveSettings,
+    sizes: Sizes,
+    recent_health: RecentHealth,
+    execs: ExecOperations,
+    drivers: InspectDrivers,
 ) -> Blueprint:
     routes = Blueprint("container_views", __name__)
-    serializer = _ContainerSerializer(store, settings, sizes, recent_health, drivers)
+    serializer = _ContainerSerializer(store, settings, sizes, recent_health, execs, drivers)
 
     @routes.get("/containers/json")
     async def list_containers() -> Response:
@@ -82,11 +87,13 @@ class _ContainerSerializer:
         settings: LiveSettings,
         sizes: Sizes,
         recent_health: RecentHealth,
+        execs: ExecOperations,
         drivers: InspectDrivers,
     ) -> None:
         self._settings = settings
         self._sizes = sizes
         self._drivers = drivers
+        self._execs = execs
         self._recent_health = recent_health
         self._store = store
         self._rows = ContainerRows(store, settings.config.data_root, shows_manifests=not settings.config.classic_store)
@@ -124,15 +131,12 @@ class _ContainerSerializer:
         masked = masked_paths(state.host, self._settings.host.traits.masked_paths)
         host = replace(state.host, masked_paths=masked) if masked else state.host
         state = replace(state, host=host, health=self._recent_health(state), networks=networks)
-        execs = [
-            exec_ for exec_ in store.views.execs.of(state.container_id) if state.alive and exec_.is_of_run(state.run)
-        ]
         inspection = serializers.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
             env=decrypt_strings(store.vault, state.env),
             probes=[result.opened(decrypt) for result in state.health.log],
             networks=store.views.networks,
-            exec_ids=[exec_.exec_id for exec_ in execs if exec_.status is not ExecStatus.EXITED],
+            exec_ids=self._execs.unfinished(state),
             folder=self._drivers.folders.path(state.container_id),
             etc_folder=self._drivers.folders.etc_path(store.views.containers.network_owner(state)),
             storage_driver=self._settings.config.storage_driver,

@@ -250,6 +250,11 @@ class CopierLink:
             if attachment.is_parked and attachment.connection.closed:
                 self.cancel(attachment_id)
 
+    def execs_of_orphans(self) -> list[tuple[str, str]]:
+        """Return the container and the id of each exec to which an engine that is gone has attached a client."""
+        orphans = (attachment for attachment in self._attachments.values() if attachment.connection.closed)
+        return [attachment.key for attachment in orphans if attachment.key[1]]
+
     def when_drained(self, key: tuple[str, str, int], call: Call) -> None:
         self._drain_waits.append((key, call))
 

@@ -148,6 +148,10 @@ class Supervisor:
 
     def _on_engine_dropped(self) -> None:
         self._copier.cancel_orphans()
+        # The next engine cannot do this for a repeated exec, which is not in its log.
+        for container_id, exec_id in self._copier.execs_of_orphans():
+            if self._table.find(container_id, exec_id) is None:
+                self._copier.abort(container_id, exec_id, 0)
 
     def _clean(self, bundle: Bundle) -> None:
         self._external.clean(bundle)

@@ -8,11 +8,13 @@ exit, it reports exit code 137.
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import EXEC
 from engine.aggregates.container.exec import (
@@ -22,16 +24,18 @@ from engine.aggregates.container.exec import (
     RemoveExec,
     ReportExecExited,
     ReportExecStarted,
+    StartExec,
 )
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Command, Recorded
+from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.values.ids import ContainerID, ExecID
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Runtime, Stdio
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.lib.errors import DriverError, describe_unexpected
+from engine.reactors.container.execs.repeats import SHORT_S, ExecRepeats, Repeat
 from engine.reactors.container.oci_process import ProcessSpecs
 
 logger = logging.getLogger("ishmael.execs")
@@ -77,8 +81,11 @@ def end_of_exec(store: StateStore, report: ReportExecExited, container_id: str) 
 
 def exec_exited(store: StateStore, exited: Exit) -> tuple[Command, ...]:
     """Return the commands for the exit of an exec's process."""
-    report = ReportExecExited(exec_id=ExecID(exited.exec_id), at=exited.finished_at_ns, exit_code=exited.exit_code)
-    return end_of_exec(store, report, exited.container_id)
+    return end_of_exec(store, _exit_report(exited), exited.container_id)
+
+
+def _exit_report(exited: Exit) -> ReportExecExited:
+    return ReportExecExited(exec_id=ExecID(exited.exec_id), at=exited.finished_at_ns, exit_code=exited.exit_code)
 
 
 class _PendingStart:
@@ -93,6 +100,9 @@ class ExecReactor:
     """Starts and kills the execs that the log requests, and removes old ones.
 
     It runs after reconciliation. `ended` must be called with the exits of execs.
+
+    Attributes:
+        repeats: The execs that are not in the log.
     """
 
     def __init__(self, store: StateStore, runtime: Runtime, processes: ProcessSpecs) -> None:
@@ -100,6 +110,16 @@ class ExecReactor:
         self._runtime = runtime
         self._processes = processes
         self._pending: dict[ExecID, _PendingStart] = {}
+        self._tasks: KeyedTasks | None = None
+        self.repeats = ExecRepeats(store)
+
+    async def request_start(self, command: StartExec, cause: Cause) -> None:
+        """Request the start of an exec, without waiting for it. Raises like `EventLog.execute`."""
+        repeat = await self.repeats.start(command, cause)
+        if repeat is not None:
+            assert self._tasks is not None, "this reactor has run the exec that is repeated"
+            with self._store.working_on(EXEC.stream(command.exec_id)):
+                self._tasks.start(("start", command.exec_id), partial(self._run_repeat, repeat))
 
     def ended(self, exited: Exit) -> None:
         """Note that an exec's process has exited. Does nothing unless the exec's start is still being handled.
@@ -115,7 +135,7 @@ class ExecReactor:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Start requested execs from now on, and remove old ones."""
         async with trio.open_nursery() as nursery:
-            tasks = KeyedTasks(nursery)
+            tasks = self._tasks = KeyedTasks(nursery)
             run_forever(nursery, "exec sweep", self._sweep_forever)
             for state in self._store.views.execs:
                 self._kill_if_requested(tasks, state.exec_id)
@@ -124,6 +144,7 @@ class ExecReactor:
 
     def _follow(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         state = self._store.log.state(EXEC, recorded.key)
+        self.repeats.observe(state)
         if state.status is ExecStatus.STARTING:
             with self._store.working_on(recorded.stream):
                 tasks.start(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
@@ -141,34 +162,67 @@ class ExecReactor:
                 tasks.start(("kill", exec_id), kill, is_needed)
 
     async def _start(self, state: ExecState, correlation: str) -> None:
-        pending = self._pending[state.exec_id] = _PendingStart()
+        with self._awaiting_exit(state.exec_id) as pending:
+            report = await self._launch(state, is_probe=False)
+            if isinstance(report, ReportExecExited):
+                outcome = end_of_exec(self._store, report, state.container_id)
+            else:
+                outcome = await self._start_reports(state, pending, report)
+        await self._store.report_with_retry(NAME, correlation, *outcome)
+
+    async def _run_repeat(self, repeat: Repeat) -> None:
+        """Run an exec that is only in memory until it has ended, or is in the log."""
+        state = repeat.state
+        with self._awaiting_exit(state.exec_id) as pending:
+            report = await self._launch(state, is_probe=True)
+            if isinstance(report, ReportExecStarted):
+                repeat.apply(report)
+                with trio.move_on_after(SHORT_S), repeat.unrecorded_wait:
+                    await pending.has_exited.wait()
+                if pending.exited is None:
+                    await self.repeats.record(repeat)
+                    if (exited := pending.exited) is not None:  # It came while the log did not have the exec yet.
+                        await self._store.report_with_retry(
+                            NAME, f"exit:{state.exec_id}", *exec_exited(self._store, exited)
+                        )
+                    return
+                report = _exit_report(pending.exited)
+        await self.repeats.finish(repeat, report)
+
+    @contextmanager
+    def _awaiting_exit(self, exec_id: ExecID) -> Iterator[_PendingStart]:
+        pending = self._pending[exec_id] = _PendingStart()
+        try:
+            yield pending
+        finally:
+            del self._pending[exec_id]
+
+    async def _launch(self, state: ExecState, *, is_probe: bool) -> ReportExecStarted | ReportExecExited:
+        """Start an exec's process, and return the report of its start or of the failure."""
         try:
             launch = await self._build_launch(state, self._store.container(state.container_id))
-            pid = await self._runtime.execute(launch)
-            outcome = await self._start_reports(state, pending, pid)
+            pid = await self._runtime.execute(replace(launch, is_probe=is_probe))
         except DriverError as error:
-            outcome = self._failure_reports(state, error.message, error.exit_code)
+            return self._failure_report(state, error.message, error.exit_code)
         except Exception as error:
             # A client waits for the outcome, and repeating could run the command twice, so a bug counts as a failure.
             logger.exception("exec %s failed unexpectedly", state.exec_id)
-            outcome = self._failure_reports(state, describe_unexpected(error), 0)
-        finally:
-            del self._pending[state.exec_id]
-        await self._store.report_with_retry(NAME, correlation, *outcome)
+            return self._failure_report(state, describe_unexpected(error), 0)
+        return ReportExecStarted(exec_id=state.exec_id, at=self._store.clock.now_ns(), pid=pid)
 
-    async def _start_reports(self, state: ExecState, pending: _PendingStart, pid: int) -> tuple[Command, ...]:
+    async def _start_reports(
+        self, state: ExecState, pending: _PendingStart, started: ReportExecStarted
+    ) -> tuple[Command, ...]:
         """Return the commands for the start, and for the exit if it follows immediately."""
-        started = ReportExecStarted(exec_id=state.exec_id, at=self._store.clock.now_ns(), pid=pid)
         if not state.detach:
             with trio.move_on_after(EXIT_WAIT_S):
                 await pending.has_exited.wait()
         exited = pending.exited
         return (started,) if exited is None else (started, *exec_exited(self._store, exited))
 
-    def _failure_reports(self, state: ExecState, error: str, exit_code: int) -> tuple[Command, ...]:
+    def _failure_report(self, state: ExecState, error: str, exit_code: int) -> ReportExecExited:
         now = self._store.clock.now_ns()
-        report = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=exit_code or NOT_EXECUTABLE, error=error)
-        return end_of_exec(self._store, report, state.container_id)
+        return ReportExecExited(exec_id=state.exec_id, at=now, exit_code=exit_code or NOT_EXECUTABLE, error=error)
 
     async def _build_launch(self, state: ExecState, container: ContainerState) -> ExecLaunch:
         if container.status is not Status.RUNNING:
@@ -204,6 +258,7 @@ class ExecReactor:
             ended: The execs that had ended at the last sweep. If the clock is set forward, other execs seem old,
                 although no client has queried their exit codes yet.
         """
+        await self.repeats.sweep()
         existing = {container.container_id for container in self._store.views.containers}
         execs = [
             state

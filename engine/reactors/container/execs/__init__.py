@@ -1,0 +1,1 @@
+"""Runs execs, and keeps repeated ones out of the event log."""
