@@ -64,6 +64,7 @@ RESIDENTS: dict[str, dict[str, Any]] = {
 }
 """The containers that exist all the time, beside those of Compose."""
 TIMED_STARTS = 5
+PROBES = 20
 RARE_ROUNDS = 6
 """Some steps happen only once in so many rounds."""
 
@@ -115,6 +116,7 @@ class Load:
             self.build_and_run,
             self.recreate_project,
             self.use_containers,
+            self.probe,
             self.fail_in_containers,
             self.send_bad_requests,
             self.vanish,
@@ -179,6 +181,15 @@ class Load:
             self._expect(200, "GET", path)
         self._engine.post("/containers/chatty/pause")
         self._engine.post("/containers/chatty/unpause")
+
+    def probe(self) -> None:
+        """Repeat one exec, as the kubelet does. Only the first may reach the log."""
+        since = time.time()
+        for _ in range(PROBES):
+            exec_id = self._engine.create_exec("shop-db-1", "true", AttachStdout=True)
+            self._expect(200, "POST", f"/exec/{exec_id}/start", {})
+            assert self._engine.json(f"/exec/{exec_id}/json")["ExitCode"] == 0
+        assert self._expect(200, "GET", f"/events?since={since:.6f}&until=0s").count(b'"Action":"exec_die"') <= 1
 
     def prune(self) -> None:
         for kind in ("containers", "images", "networks", "volumes"):
