@@ -79,7 +79,7 @@ def create_backends(
         client_identifier=drivers.client_identifier,
         creation=CreateOperations(store, reactors.creator, swarm, drivers.networks),
         containers=reactors.container_operations,
-        container_pruner=ContainerPruner(store, reactors.container_operations, sizes, reactors.dry_runs),
+        container_pruner=ContainerPruner(store, reactors.container_operations, retention, sizes, reactors.dry_runs),
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),

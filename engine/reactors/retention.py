@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
@@ -13,15 +14,18 @@ from engine.aggregates.values.ids import KeptID
 from engine.config.daemon import DaemonConfig
 from engine.config.disk import limit_bytes
 from engine.config.undo import MIN_FREE
-from engine.drivers.interfaces.kept import KeptReader
+from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError
 from engine.planning.actors import program_of
 from engine.planning.claims import Claim
 from engine.planning.undo import keeping, limits
 
 NAME_LENGTH_MAX = 256
+FREE_WAIT_S = 30.0
+"""After this time a removal answers, and its files are deleted in the background."""
 
 
 class RetentionPolicy:
@@ -32,7 +36,7 @@ class RetentionPolicy:
         min_free: The free space, such as `15%`, below which a removal keeps no files.
     """
 
-    def __init__(self, store: StateStore, config: DaemonConfig, files: KeptReader) -> None:
+    def __init__(self, store: StateStore, config: DaemonConfig, files: KeptFiles) -> None:
         self._store = store
         self._files = files
         self.config = config.undo
@@ -89,6 +93,15 @@ class RetentionPolicy:
             until=now_ns + self.config.keep_for_ns,
         )
 
+    async def free_space(self) -> None:
+        """Delete the files of removed objects that are not kept, so that their space is free when a request answers.
+
+        The kubelet measures the disk right after it has removed images, and evicts pods if nothing was freed. A failure
+        is only logged, because the objects are gone in any case.
+        """
+        with trio.move_on_after(FREE_WAIT_S):
+            await log_failure(self._files.empty_trash, "cannot empty the trash")
+
     async def note_removal(self, kind: ObjectKind, name: str, cause: Cause, reason: str = "") -> None:
         """Add an object to the list of removals in `docker undo`, marked as one that cannot be restored.
 
@@ -101,5 +114,7 @@ class RetentionPolicy:
         with suppress(DriverError):
             await self._store.log.execute(*commands, cause=cause)
 
-    async def note_cache_prune(self, cause: Cause) -> None:
+    async def finish_cache_prune(self, cause: Cause) -> None:
+        """List a prune of the build cache in `docker undo`, and free its space."""
         await self.note_removal(ObjectKind.CACHE, "of builds", cause)
+        await self.free_space()

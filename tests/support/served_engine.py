@@ -379,7 +379,7 @@ def _blueprints(
     engine: TestEngine, settings: LiveSettings, volume_reactor: VolumeReactor, sizes: Sizes, planning: NetworkPlanning
 ) -> list[Blueprint]:
     store, config, manager = engine.store, settings.config, engine.images
-    retention, dry_runs = RetentionPolicy(store, config, mock.sentinel.kept_files), DryRuns(store)
+    retention, dry_runs = RetentionPolicy(store, config, engine.storage.kept_files), DryRuns(store)
     swarm = SwarmAccess(store, retention)
     network_operations = NetworkOperations(store, swarm, planning, retention, dry_runs)
     connections = ContainerConnections(store, network_operations, swarm)

@@ -245,7 +245,7 @@ class Control:
         selection = with_dry_run(selection)
         removed = await self._cache.prune(selection, cause)
         if removed and not selection.dry_run:
-            await self._cache.retention.note_cache_prune(cause)
+            await self._cache.retention.finish_cache_prune(cause)
         for record in removed:
             await call.send(encode(_usage(record)))
 

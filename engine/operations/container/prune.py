@@ -22,6 +22,7 @@ from engine.operations.prune import (
     record_prune,
     single_prune,
 )
+from engine.reactors.retention import RetentionPolicy
 
 
 class ContainerPruner:
@@ -31,11 +32,13 @@ class ContainerPruner:
         self,
         store: StateStore,
         containers: ContainerOperations,
+        retention: RetentionPolicy,
         sizes: Sizes,
         dry_runs: DryRuns,
     ) -> None:
         self._store = store
         self._containers = containers
+        self._retention = retention
         self._sizes = sizes
         self._dry_runs = dry_runs
         self._prune_lock = trio.Lock()
@@ -73,5 +76,6 @@ class ContainerPruner:
             if dry_run:
                 self._dry_runs.note(cause, removed)
             else:
+                await self._retention.free_space()
                 await record_prune(self._store, "container", reclaimed_bytes, cause)
             return removed, reclaimed_bytes

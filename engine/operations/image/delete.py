@@ -59,7 +59,7 @@ class ImageRemovals:
         self._plans = RemovalPlans(store.claims)
 
     async def remove(self, reference: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
-        """Untag or delete an image as `docker rmi` does, and wait until the layers that it frees are removed."""
+        """Untag or delete an image as `docker rmi` does, and wait until the layers that it frees are deleted."""
         images = self._store.views.images
         plan = partial(self._plans.of, reference, force=force)
         is_given_by_id = not images.resolve(reference).name
@@ -69,7 +69,12 @@ class ImageRemovals:
             records += await self._perform(plan, prune=prune, cause=cause)
         if not (records and images.is_gone(image_id)):
             records += await self._perform(plan, prune=prune, cause=cause)
+        await self._free_space(records)
         return records
+
+    async def _free_space(self, records: Iterable[Record]) -> None:
+        if any("Deleted" in record for record in records):
+            await self._retention.free_space()
 
     async def remove_platforms(
         self, reference: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
@@ -92,6 +97,7 @@ class ImageRemovals:
             if {"Deleted": resolved.image.image_id} in removed:
                 reported.append({"Deleted": resolved.digest})
             records += reported or [{"Untagged": f"{reference} ({platform})"}]
+        await self._free_space(records)
         return records
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[Record], int]:
@@ -126,6 +132,7 @@ class ImageRemovals:
             reclaimed_bytes = await self._freed_bytes(deleted, borrowed_layers)
             await self._forget_unreachable_documents(cause)
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
+            await self._retention.free_space()
             await record_prune(self._store, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
 

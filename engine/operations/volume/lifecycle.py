@@ -192,6 +192,7 @@ class VolumeOperations:
             if not force or PLUGIN not in self.find(name).local_options:
                 raise
             await self._reactor.forget(VolumeName(name), cause)
+        await self._retention.free_space()
 
     async def _remove(self, state: VolumeState, cause: Cause, prune_check: Callable[[], None] | None = None) -> None:
         store = self._store
@@ -267,5 +268,6 @@ class VolumeOperations:
                 removed.append(state.name)
                 reclaimed_bytes += size
             if not dry_run:
+                await self._retention.free_space()
                 await record_prune(self._store, "volume", reclaimed_bytes, cause)
             return removed, reclaimed_bytes

@@ -82,7 +82,7 @@ def blueprint(
         if not options.dry_run:
             await record_prune(store, "builder", reclaimed, cause_of(request))
             if removed:
-                await retention.note_cache_prune(cause_of(request))
+                await retention.finish_cache_prune(cause_of(request))
         return json_response({"CachesDeleted": [record.id for record in removed], "SpaceReclaimed": reclaimed})
 
     return routes
