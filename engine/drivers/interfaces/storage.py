@@ -373,6 +373,8 @@ class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):
     remapped: bool = True
     withheld: tuple[str, ...] = ()
     """Files in the container that are empty in archives, by whichever path they are reached."""
+    drops_privileges: bool = False
+    """Whether the archive of a path leaves out setuid and setgid bits and file capabilities. An export keeps them."""
 
 
 class LoadedLayer(msgspec.Struct, frozen=True, kw_only=True):

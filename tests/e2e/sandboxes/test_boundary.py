@@ -57,6 +57,26 @@ def test_a_sandbox_has_all_capabilities_in_its_own_namespaces(engine: Engine) ->
     assert engine.out("exec", "--privileged", "job", "id", "-u") == "0"
 
 
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_copy_out_of_a_sandbox_has_no_privileged_program_but_an_export_has(
+    engine: Engine, tmp_path: Path, is_running: bool
+) -> None:
+    capability = "SCHILY.xattr.security.capability"
+    pid = start(engine, "job")
+    inside(engine, "job", "mkdir /out; cp /bin/busybox /out/setuid; cp /bin/busybox /out/capable; chmod 6755 /out/s*")
+    set_capability = "import os; os.setxattr('capable', 'security.capability', b'\\1\\0\\0\\2\\x80'.ljust(20, b'\\0'))"
+    as_its_root = ("nsenter", f"--target={pid}", "--user", f"--wd=/proc/{pid}/root/out")
+    subprocess.run([*as_its_root, "/usr/bin/python3", "-c", set_capability], check=True)
+    if not is_running:
+        engine.cli("kill", "job")
+    engine.cli("cp", "job:/out", str(tmp_path))
+    assert stat.S_IMODE((tmp_path / "out/setuid").stat().st_mode) == 0o755
+    assert "security.capability" not in os.listxattr(tmp_path / "out/capable")
+    with tarfile.open(fileobj=io.BytesIO(engine.request("GET", "/containers/job/export")[1])) as export:
+        assert export.getmember("out/setuid").mode == 0o6755
+        assert capability in export.getmember("out/capable").pax_headers
+
+
 def load_image_with_nodes(engine: Engine, *nodes: tuple[str, bytes, str]) -> None:
     """Load the image `nodes`. A node is (path, type in a tar file, "major:minor")."""
     layer = io.BytesIO()

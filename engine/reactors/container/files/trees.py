@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.security import has_own_range
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import Files, FilesMount, FilesRoot, FolderReader
 from engine.eventlog.store import StateStore
@@ -112,6 +113,7 @@ class ContainerTrees:
             rootfs=rootfs,
             mounts=tuple(mounts),
             withheld=tuple(point.destination for point in state.mounts if point.is_task_file),
+            drops_privileges=has_own_range(state.host),
             running=state.pid,
             readonly=state.host.readonly_rootfs,
             working_directory="" if state.has_been_started else state.config.working_dir,

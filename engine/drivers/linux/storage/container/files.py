@@ -144,6 +144,7 @@ class LinuxFiles:
                 "readonly": root.readonly,
                 "writable": writable,
                 "withheld": root.withheld,
+                "drops_privileges": root.drops_privileges,
             }
 
     async def _open_process(self, root: FilesRoot, stack: contextlib.ExitStack) -> OpenFile | None:

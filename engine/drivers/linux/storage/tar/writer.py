@@ -145,7 +145,7 @@ class TreeWriter:
                 header(
                     name,
                     kind=b"1" if first is not None else kind,
-                    mode=stat.S_IMODE(status.st_mode),
+                    mode=self._mode_of(status),
                     uid=status.st_uid,
                     gid=status.st_gid,
                     size=size,
@@ -198,6 +198,9 @@ class TreeWriter:
         while data:
             data = data[os.write(self._fd, data) :]
 
+    def _mode_of(self, status: os.stat_result) -> int:
+        return stat.S_IMODE(status.st_mode)
+
     def _more_records(self, status: os.stat_result) -> dict[bytes, bytes]:
         return {}
 
@@ -229,6 +232,21 @@ class TreeWriter:
             self._put(part)
             remaining -= len(part)
         self._put(padding(size))
+
+
+class UnprivilegedWriter(TreeWriter):
+    """Leaves out what gives a program privileges: setuid and setgid bits, and file capabilities.
+
+    The root of a container with its own ids is root in the archive. If the host's root unpacks that, as `docker cp`
+    does, such a program would make every user of the host root.
+    """
+
+    def _mode_of(self, status: os.stat_result) -> int:
+        privileges = 0 if stat.S_ISDIR(status.st_mode) else stat.S_ISUID | stat.S_ISGID
+        return stat.S_IMODE(status.st_mode) & ~privileges
+
+    def xattrs_of(self, source: bytes | int) -> dict[bytes, bytes]:
+        return {name: value for name, value in super().xattrs_of(source).items() if name != b"security.capability"}
 
 
 class ExactWriter(TreeWriter):

@@ -20,7 +20,7 @@ from engine.drivers.linux.sandbox.protocol import TaskError, report
 from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
-from engine.drivers.linux.storage.tar.writer import TreeWriter
+from engine.drivers.linux.storage.tar.writer import TreeWriter, UnprivilegedWriter
 from engine.drivers.linux.storage.tasks.container_root import mapped_owner
 from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields, FileStat
 from engine.drivers.linux.storage.tasks.users import read_file, resolve_user
@@ -52,7 +52,8 @@ def archive(fields: FilesFields[str, int]) -> None:
     report(ready=True)
     withheld = [os.stat(secret) for secret in fields["withheld"] if os.path.exists(secret)]
     hides_devices = fields["process"] is not None and os.path.realpath(path) == "/"
-    writer = TreeWriter(1, hidden=[os.fsencode(f"{path.rstrip('/')}/dev")] if hides_devices else (), emptied=withheld)
+    writer_type = UnprivilegedWriter if fields["drops_privileges"] else TreeWriter
+    writer = writer_type(1, hidden=[os.fsencode(f"{path.rstrip('/')}/dev")] if hides_devices else (), emptied=withheld)
     name = _base(path)
     # "/" has no last part: its entries start with a slash, as after moby's rebasing.
     writer.tree(os.fsencode(path), os.fsencode(name))

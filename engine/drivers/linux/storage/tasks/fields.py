@@ -46,6 +46,7 @@ class FilesFields(RootFields[Tree, Fd]):
 
     container: str
     withheld: Sequence[str]
+    drops_privileges: bool
 
 
 class ExtractFields(FilesFields[Tree, Fd]):
