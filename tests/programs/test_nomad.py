@@ -42,6 +42,8 @@ client {
   servers           = ["%(server)s"]
   cni_path          = "%(cni)s"
   cpu_total_compute = 2000
+  gc_max_allocs     = 1000
+  gc_disk_usage_threshold = 100
   options { "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean" }
 }
 plugin "docker" {
@@ -107,6 +109,24 @@ job "hungry" {
   }
 }
 """
+SHORT = """
+job "%(job)s" {
+  type = "batch"
+  group "short" {
+    count = %(count)d
+    task "echo" {
+      driver = "docker"
+      config {
+        image   = "%(image)s"
+        command = "echo"
+        args    = ["result"]
+      }
+      resources { memory = 32 }
+    }
+  }
+}
+"""
+SHORT_ROUNDS, SHORT_TASKS = 34, 2
 
 
 class Cluster:
@@ -164,8 +184,8 @@ class Cluster:
 
         self.host.wait_for(is_served, f"{on.name} serves version {version}")
 
-    def purge(self, job: str) -> None:
-        self.nomad("job", "stop", "-purge", "-detach", job)
+    def purge(self, *jobs: str) -> None:
+        self.nomad("job", "stop", "-purge", "-detach", *jobs)
 
         def is_collected() -> bool:
             self.nomad("system", "gc")
@@ -197,6 +217,25 @@ def damage_by(disturb: Callable[[], None], cluster: Cluster) -> Damage:
     cluster.host.wait_for(is_reachable, "the tasks run")
     cluster.wait_until_served(1, cluster.host)
     return Damage(restarts() - restarts_before, len(allocations_before - {found["ID"] for found in cluster.running()}))
+
+
+def lost_outputs(cluster: Cluster) -> int:
+    """Run tasks that print one line and end, and return how many of their logs lack it."""
+
+    jobs = [f"short-{number}" for number in range(SHORT_ROUNDS)]
+
+    def completed() -> list[Any]:
+        allocations = (found for found in cluster.get("allocations") if found["JobID"] in jobs)
+        return [found for found in allocations if found["ClientStatus"] == "complete"]
+
+    for number, job in enumerate(jobs, 1):
+        settings = {"job": job, "image": f"{WEB_IMAGE}:1", "count": SHORT_TASKS}
+        cluster.nomad("job", "run", "-detach", "-", data=SHORT % settings)
+        cluster.host.wait_for(lambda: len(completed()) == number * SHORT_TASKS, "the tasks have ended")
+    logs = [f"/var/lib/nomad/alloc/{found['ID']}/alloc/logs/echo.stdout.0" for found in completed()]
+    lost = sum(cluster.host.path(log).read_text() != "result\n" for log in logs)
+    cluster.purge(*jobs)
+    return lost
 
 
 @pytest.fixture(scope="module")
@@ -251,6 +290,17 @@ def test_tasks_fare_no_worse_than_on_dockerd(cluster: Cluster, engine: Ishmael, 
     for ours, theirs in zip(on_engine, on_dockerd, strict=True):
         assert ours.restarted_tasks <= theirs.restarted_tasks
         assert ours.replaced_allocations <= theirs.replaced_allocations
+
+
+def test_short_tasks_lose_no_more_output_than_on_dockerd(cluster: Cluster, engine: Ishmael, network: Network) -> None:
+    on_engine = lost_outputs(cluster)
+    engine.assert_clean()
+    with running_host("peer", network) as host:
+        peer = Cluster(host, network)
+        peer.join(Dockerd(host))
+        on_dockerd = lost_outputs(peer)
+    print(f"empty logs of {SHORT_ROUNDS * SHORT_TASKS} tasks: {on_engine}, and {on_dockerd} on dockerd")
+    assert on_engine <= on_dockerd
 
 
 def test_docker_why_explains_an_allocation_that_nomad_has_forgotten(cluster: Cluster, engine: Ishmael) -> None:

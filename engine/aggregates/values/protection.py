@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from engine.lib.errors import Reason, Rejected
 
 KEEP_LABEL = "ishmael.keep"
-ORCHESTRATOR_LABELS = ("io.kubernetes.pod.uid", "com.hashicorp.nomad.alloc_id")
+NOMAD_LABEL = "com.hashicorp.nomad.alloc_id"
+ORCHESTRATOR_LABELS = ("io.kubernetes.pod.uid", NOMAD_LABEL)
 """Undo does not keep containers with one of these."""
 _OFF = frozenset({"false", "0", "no"})
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
+import trio
+
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.logging.files import LogFile
+from engine.aggregates.values.protection import NOMAD_LABEL
 from engine.drivers.interfaces.logs import LogEntry, LogQuery, Logs
 from engine.drivers.interfaces.storage import FolderReader
 from engine.eventlog.store import StateStore
@@ -22,6 +25,19 @@ from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.placements import Placements
 
 RenderEntries = Callable[[list[LogEntry]], bytes]
+
+NOMAD_READER_S = 0.25
+
+
+async def wait_for_log_reader(state: ContainerState) -> None:
+    """Delay the `stop` of an exited task of Nomad, so that the task's output is not lost.
+
+    Nomad ends its reader as soon as `wait`, `inspect` and `stop` have answered, and for a short task the reader has
+    only just started then. The end of our response would come too early: the reader inspects the container before it
+    copies the lines. No request shows that it is done, so this waits for a fixed time.
+    """
+    if state.status is Status.EXITED and NOMAD_LABEL in (state.config.labels or {}):
+        await trio.sleep(NOMAD_READER_S)
 
 
 class ContainerLogs:

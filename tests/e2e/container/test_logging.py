@@ -9,6 +9,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from engine.operations.container.logs import NOMAD_READER_S
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.hijacked import hijacked
 from tests.support.engine import ROOT, Engine
@@ -353,3 +355,10 @@ def test_the_journal_finds_a_containers_lines_by_its_name(engine: Engine) -> Non
     assert {entry["IMAGE_NAME"] for entry in entries} == {"busybox"}
     assert {entry["CONTAINER_ID_FULL"][:12] for entry in entries} == {entries[0]["CONTAINER_ID"]}
     assert "out" in engine.out("logs", name)
+
+
+def test_the_stop_of_an_exited_task_of_nomad_leaves_time_to_read_its_log(engine: Engine) -> None:
+    run(engine, "json-file", {}, "echo", "result", flags="--label=com.hashicorp.nomad.alloc_id=1")
+    began_at = time.monotonic()
+    assert engine.request("POST", "/containers/web/stop")[0] == 304
+    assert time.monotonic() - began_at >= NOMAD_READER_S

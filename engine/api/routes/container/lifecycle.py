@@ -20,6 +20,7 @@ from engine.lib.printable import printable
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.create import CreateOperations, CreateOptions
 from engine.operations.container.lifecycle import ContainerOperations
+from engine.operations.container.logs import wait_for_log_reader
 from engine.operations.container.prune import ContainerPruner
 from engine.operations.refusals import Refusals
 from engine.planning.container.create import checked_name
@@ -63,7 +64,9 @@ def blueprint(
 
     @routes.post("/containers/<name>/stop")
     async def stop(name: str) -> Response:
-        state = await containers.stop(containers.find(name), _stop_options(Query.of(request)), cause_of(request))
+        state = containers.find(name)
+        await wait_for_log_reader(state)
+        state = await containers.stop(state, _stop_options(Query.of(request)), cause_of(request))
         await containers.wait_for_stop(state)
         return empty(204)
 

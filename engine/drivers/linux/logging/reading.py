@@ -211,7 +211,7 @@ class FileLogs:
                 await (ended or trio.sleep_forever)()
 
         with self._watches.finishing(watch, wait_for_end):
-            is_only_appended = False
+            is_only_appended = True  # A short log then follows the headers at once.
             while True:
                 is_last_read = watch.is_finished
                 if is_only_appended and not is_last_read and (lines := history.cached_batch(render)) is not None:
