@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -38,6 +41,8 @@ SERVICE = "10.96.0.80"
 CLUSTER_DNS = "10.96.0.10"
 NODE_PORT = 30080
 REPLICAS = len(NODES)
+DISK_BYTES = 2 << 30
+"""The size of each node's /var/lib."""
 KUBEADM = """
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
@@ -58,13 +63,14 @@ authentication: {{x509: {{clientCAFile: {PKI}/ca.crt}}}}
 volumePluginDir: /var/lib/kubelet/volume-plugins
 resolvConf: ""
 clusterDNS: [{CLUSTER_DNS}]
-# The machine is not the kubelet's: it must accept its kernel, its swap and its full disk.
+# The machine is not the kubelet's: it must accept its kernel, its swap and its use of memory.
 protectKernelDefaults: true
 failSwapOn: false
 failCgroupV1: false
 oomScoreAdj: 0
-imageGCHighThresholdPercent: 100
-evictionHard: {{memory.available: 1Mi}}
+# The thresholds for the disk are the defaults.
+evictionHard: {{memory.available: 1Mi, nodefs.available: 10%, imagefs.available: 15%}}
+evictionPressureTransitionPeriod: 10s
 """
 CNI = """{
   "cniVersion": "1.0.0",
@@ -129,6 +135,26 @@ metadata: {{generateName: newcomer-}}
 spec:
   nodeName: {UPGRADED}
   containers: [{{name: web, image: "{WEB_IMAGE}:1"}}]
+"""
+COLLECTOR = f"""
+apiVersion: v1
+kind: Pod
+metadata: {{name: collector}}
+spec:
+  nodeName: third
+  volumes:
+    - {{name: links, hostPath: {{path: /var/log}}}}
+    - {{name: ishmael-logs, hostPath: {{path: /var/lib/ishmael/containers}}}}
+  containers:
+    - name: advised
+      image: {WEB_IMAGE}:1
+      volumeMounts:
+        - {{name: links, mountPath: /var/log, readOnly: true}}
+        - {{name: ishmael-logs, mountPath: /var/lib/ishmael/containers, readOnly: true}}
+    - name: unchanged
+      image: {WEB_IMAGE}:1
+      command: [sh, -c, "trap exit TERM; echo listening; sleep 1000 & wait"]
+      volumeMounts: [{{name: links, mountPath: /var/log, readOnly: true}}]
 """
 FAILING = f"""
 apiVersion: v1
@@ -221,7 +247,7 @@ class Cluster:
             f"--pod-infra-container-image={PAUSE_IMAGE} --streaming-bind-addr=127.0.0.1:0",
         )
         host.wait_for(host.path(CRI_SOCKET.removeprefix("unix://")).exists, "cri-dockerd listens")
-        _start(host, f"kubelet --kubeconfig={ADMIN} --config=/etc/kubelet.yaml")
+        _start(host, f"kubelet --kubeconfig={ADMIN} --config=/etc/kubelet.yaml --minimum-image-ttl-duration=0")
 
     def _wait_until_succeeds(self, watched: Host, *arguments: str) -> None:
         """Repeat a command of kubectl. Fail at once if a service of `watched` ends."""
@@ -273,6 +299,13 @@ def _start(host: Host, command: str) -> None:
     host.start(command.split()[0], *command.split())
 
 
+def _mount_own_disk(host: Host) -> None:
+    """Give a node a disk that only it fills, because the kubelet acts on its free space."""
+    image = host.folder / "disk.img"
+    host.run("mkfs.ext4", "-q", "-m", "0", str(image), f"{DISK_BYTES >> 10}k")
+    host.run("mount", "-o", "loop", str(image), "/var/lib")
+
+
 def while_running(action: Callable[[], object]) -> Iterator[None]:
     """Run an action on a thread. Yield five times a second until it has ended, and once after that."""
     with ThreadPoolExecutor() as pool:
@@ -288,6 +321,8 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     require(*PROGRAMS, guide="docs/guides/kubernetes.md")
     with contextlib.closing(Network()) as network, contextlib.ExitStack() as stack:
         hosts = [stack.enter_context(running_host(name, network)) for name in NODES]
+        for host in hosts:
+            _mount_own_disk(host)
         cluster = Cluster({host.name: Ishmael(host, is_former=host.name == UPGRADED) for host in hosts}, network)
         cluster.start()
         print(cluster.kubectl("get", "nodes", "--output=wide"))
@@ -372,6 +407,21 @@ def test_a_drain_moves_the_pods_and_leaves_nothing_on_the_node(cluster: Cluster)
     cluster.assert_clean()
 
 
+def test_a_log_collector_reads_the_output_of_pods_if_it_mounts_the_engines_folder(cluster: Cluster) -> None:
+    """As docs/guides/kubernetes.md advises."""
+
+    def collected_by(container: str) -> str:
+        script = "cat /var/log/containers/collector_*.log"
+        return cluster.host.attempt("kubectl", "exec", "collector", "-c", container, "--", "sh", "-c", script).stdout
+
+    cluster.kubectl("apply", "--filename=-", data=COLLECTOR)
+    cluster.kubectl("wait", "pod/collector", "--for=condition=Ready", "--timeout=200s")
+    cluster.host.wait_for(lambda: collected_by("advised").count("listening") == 2, "both logs are read")
+    assert collected_by("unchanged") == ""
+    cluster.kubectl("delete", "--filename=-", data=COLLECTOR)
+    cluster.assert_clean()
+
+
 def test_docker_why_explains_pods_whose_containers_the_kubelet_has_removed(cluster: Cluster) -> None:
     def have_failed() -> bool:
         pods = cluster.pods()
@@ -392,3 +442,32 @@ def test_docker_why_explains_pods_whose_containers_the_kubelet_has_removed(clust
     assert "each time with exit code 3" in broken
     elsewhere = cluster.host.attempt(tool("docker"), "why", "default/broken")
     assert "the log has no object named 'default/broken'" in elsewhere.stderr
+
+
+def test_no_pod_is_evicted_if_deleting_unused_images_frees_enough(cluster: Cluster) -> None:
+    engine = cluster.engines[UPGRADED]
+    host = engine.host
+    kubelet_log = host.folder / "kubelet.log"
+    pod = cluster.kubectl("create", "--filename=-", "--output=name", data=NEWCOMER)
+    cluster.kubectl("wait", pod, "--for=condition=Ready", "--timeout=200s")
+    running = engine.docker("ps", "--quiet")
+    for _ in range(3):
+        offset = kubelet_log.stat().st_size
+        # An eighth of the disk, with the layer's archive.
+        script = f"cd {host.folder}; head -c {DISK_BYTES // 16} /dev/urandom > blob; tar c blob | $0 import - unused"
+        host.run("sh", "-ec", script, tool("docker"))
+        free_bytes = int(host.run("df", "--output=avail", "-B1", "/var/lib").split()[-1])
+        host.run("fallocate", "--length", str(free_bytes - DISK_BYTES * 11 // 100), "/var/lib/filler")
+        decisions = re.compile(rb"able to reduce resource pressure|must evict|over the high threshold")
+        host.wait_for(partial(_finds, decisions, kubelet_log, offset), "the kubelet has acted")
+        host.wait_for(lambda: not engine.docker("images", "--quiet", "unused"), "the image is deleted")
+        host.run("rm", "/var/lib/filler")
+    assert b"must evict" not in kubelet_log.read_bytes()
+    assert engine.docker("ps", "--quiet") == running
+    cluster.kubectl("wait", f"node/{UPGRADED}", "--for=condition=DiskPressure=False", "--timeout=200s")
+    cluster.kubectl("delete", pod)
+    cluster.assert_clean()
+
+
+def _finds(pattern: re.Pattern[bytes], log: Path, offset: int) -> bool:
+    return pattern.search(log.read_bytes(), offset) is not None
