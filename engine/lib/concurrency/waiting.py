@@ -10,7 +10,7 @@ import trio
 from engine.lib.errors import DriverError, ungrouped
 
 T = TypeVar("T")
-BATCH_ITEMS = 50
+BATCH_ITEMS = 40
 
 
 class Notifier:
