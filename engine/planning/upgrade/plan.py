@@ -48,6 +48,7 @@ from engine.projections.views import Views
 OVERDUE_AGES = 3
 """A part that has waited for this many times the minimum age is a warning."""
 _VERSION_LENGTH_MAX = 40
+_PRUNED = "its container was removed"
 _UNWELL = (Baseline.UNHEALTHY, Baseline.CRASHING)
 
 
@@ -161,7 +162,7 @@ class UpgradePlan:
             return "new version"
         if tagged_id(image, self._views.images) not in ("", self.images.id_of(image)):
             return "new image"
-        return "" if self._request.is_repeated else "its container was removed"
+        return "" if self._request.is_repeated else _PRUNED
 
     def _change_of_settings(self, name: str) -> str:
         """Like `_change_of`, for a service that has containers, and without regard to their images."""
@@ -225,8 +226,13 @@ class UpgradePlan:
         ]
 
     def versions(self) -> tuple[Version, ...]:
-        """Return the new versions of the services whose own settings or images change."""
-        return tuple(self._version_of(name) for name in self.changes if name in self._own_changes)
+        """Return the new versions of the services whose own settings or images change.
+
+        A pruned job is usually the same as before. If a rollback held it back, it would block every later release.
+        """
+        changed = [name for name in self.changes if name in self._own_changes]
+        known_to_differ = [name for name in changed if self._own_changes[name] != _PRUNED]
+        return tuple(map(self._version_of, known_to_differ or changed))
 
     def _version_of(self, name: str) -> Version:
         wanted = self._wanted[name]
