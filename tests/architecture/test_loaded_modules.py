@@ -31,10 +31,9 @@ def test_the_plugins_for_a_runner_need_only_the_libraries_that_the_guide_install
     guide = (ROOT / "docs/guides/deploy-from-ci.md").read_text()
     installed = guide.partition("ishmael-*.whl ")[2].partition("\n")[0].split()
     plugins = guide.partition("for plugin in ")[2].partition(";")[0].split()
-    imports = ", ".join(f"engine.cli.plugins.{plugin}" for plugin in plugins)
-    script = f"import sys; before = set(sys.modules); import {imports}; print(*sys.modules.keys() - before)"
-    loaded = {
-        name.partition(".")[0] for name in subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    }
     providers = metadata.packages_distributions()
-    assert {name for module in loaded - {"engine"} for name in providers.get(module, ())} <= set(installed)
+    missing = [module for module, names in providers.items() if {"ishmael", *installed}.isdisjoint(names)]
+    imports = ", ".join(f"engine.cli.plugins.{plugin}" for plugin in plugins)
+    subprocess.run(
+        [sys.executable, "-c", f"import sys; sys.modules |= dict.fromkeys({missing}); import {imports}"], check=True
+    )

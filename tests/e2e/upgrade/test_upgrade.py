@@ -189,7 +189,7 @@ def test_a_run_that_lacks_a_file_or_the_name_of_the_project_says_so(deploy: Depl
 @both_versions_of_compose
 def test_files_that_change_during_a_run_are_not_deployed(deploy: Deploy, is_current: bool) -> None:
     """The old container edits the file when the upgrade stops it, as the rsync of the next job might."""
-    script = "trap 'sed -i s/VERSION=2/VERSION=3/ /project/compose.yaml; exit' TERM; sleep 1000 & wait"
+    script = "trap 'sed -i s/VERSION=2/VERSION=3/ /project/compose.yaml; exit' TERM; touch /dev/ready; sleep 1000 & wait"
     settings = {"volumes": [".:/project"], "labels": {"ishmael.snapshot": "-/project"}, "stop_signal": "SIGTERM"}
     site = deploy({"app": service() | settings | {"command": shell(script)}}, is_current=is_current)
     labels = site.inspect()["Config"]["Labels"]
