@@ -10,8 +10,9 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import ALL_DECIDERS, CONTAINER, IMAGE, IMAGE_NAME, KEPT, MANIFEST, NETWORK, VOLUME
-from engine.aggregates.container.commands import StartContainer
+from engine.aggregates.container.commands import RemoveContainer, StartContainer
 from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider
@@ -372,6 +373,8 @@ class Rehearsal:
         for command in commands:
             decider = _DECIDERS[type(command)]
             state = self.state(decider, command.key)
+            if isinstance(command, RemoveContainer) and state.starting:  # A real removal waits for the start's end.
+                state = replace(state, status=Status.EXITED)
             for event in decider.decide(state, command):
                 state = decider.evolve(state, event)
             self._states[decider.stream(command.key)] = state

@@ -138,7 +138,7 @@ def test_a_hook_that_stops_a_service_runs_before_the_snapshot(deploy: Deploy) ->
 
 def test_a_service_behind_a_shell_saves_its_data_and_one_that_is_killed_is_named(deploy: Deploy) -> None:
     """The kernel drops a signal for a first process without a handler, so that shell would be killed."""
-    program = "trap 'echo flushed >> /data/rows; exit' TERM; touch /dev/ready; sleep 1000 & wait"
+    program = "trap 'echo flushed >> /data/rows; exit' TERM; touch /dev/ready; sleep 99 & wait"
     settings = {"stop_signal": "SIGTERM", "volumes": ["./db:/data"]}
     cache = service(f'sh -c "{program}"; true', **settings)
     deaf = service(SERVE, stop_grace_period="1s", **settings)
@@ -189,7 +189,7 @@ def test_a_run_that_lacks_a_file_or_the_name_of_the_project_says_so(deploy: Depl
 @both_versions_of_compose
 def test_files_that_change_during_a_run_are_not_deployed(deploy: Deploy, is_current: bool) -> None:
     """The old container edits the file when the upgrade stops it, as the rsync of the next job might."""
-    script = "trap 'sed -i s/VERSION=2/VERSION=3/ /project/compose.yaml; exit' TERM; touch /dev/ready; sleep 1000 & wait"
+    script = "trap 'sed -i s/VERSION=2/VERSION=3/ /project/compose.yaml; exit' TERM; touch /dev/ready; sleep 99 & wait"
     settings = {"volumes": [".:/project"], "labels": {"ishmael.snapshot": "-/project"}, "stop_signal": "SIGTERM"}
     site = deploy({"app": service() | settings | {"command": shell(script)}}, is_current=is_current)
     labels = site.inspect()["Config"]["Labels"]

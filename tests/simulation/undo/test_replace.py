@@ -156,3 +156,21 @@ def test_a_replaced_image_loses_only_its_tag(tmp_path: Path) -> None:
         assert (await world.ask("GET", "/images/app/json")).json["Id"] == successor
 
     play(tmp_path, story)
+
+
+def test_a_container_that_keeps_crashing_is_replaced_also_during_one_of_its_starts(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        old = await up(world, OLD_BYTES)
+        await down(world)
+        await up(world, NEW_BYTES)
+        start_may_end = world.hold("join")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/containers/db/restart?t=0")
+            await trio.sleep(1)
+            assert world.state("db").status is Status.STARTING_AGAIN
+            await world.ask("POST", "/undo/restore?replace=1&dry-run=1", status=200)
+            start_may_end.set()
+            await world.ask("POST", "/undo/restore?replace=1", status=200)
+        assert seen(world) == (old, Status.RUNNING, OLD_BYTES)
+
+    play(tmp_path, story)
