@@ -282,7 +282,8 @@ class Engine(Daemon):
             *((f"--add-runtime=runc={self.runc.path}", "--default-runtime=runc") if self.runc else ()),
             "-H", f"unix://{self.socket}", "--data-root", str(self.root / "data"),
             "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"),
-            "--upgrade-observation=0", *self.flags,
+            "--deployment-observation=0",  # The former name of an option, which the engine of 0.7 knows too.
+            *self.flags,
         ]  # fmt: skip
 
     def launch(self) -> subprocess.Popen[bytes] | ForkedProcess:

@@ -87,7 +87,9 @@ def test_a_manager_that_was_unreachable_during_the_upgrade_still_reads_the_log()
         worker.stop()
         worker.source = former
         worker.start()
-        if raises_protocol:
+        if "a newer version has written to the log" in worker.log.read_text():  # Its own log, which it then only reads.
+            assert worker.out("ps", "--quiet")
+        elif raises_protocol:
             worker.wait_for(lambda: "too old for the swarm" in worker.json("/info")["Swarm"]["Error"], WAIT_S)
         else:
             worker.wait_for(lambda: worker.json("/info")["Swarm"]["LocalNodeState"] == "active", WAIT_S)

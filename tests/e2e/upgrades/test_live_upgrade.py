@@ -47,11 +47,11 @@ services:
     init: true
     command: sh -c 'echo VERSION | tee -a /data/versions >> /config/versions; exec sleep 10000'
     volumes: [data:/data, ./config:/config]
-    labels: {ishmael.snapshot: "/data,/config", ishmael.on-failed-update: rollback-with-data}
   sidecar: {image: busybox, pull_policy: never, init: true, command: sleep 10000}
 volumes:
   data:
 """
+BLOG = "{name: blog, services: {app: {image: busybox, pull_policy: never, init: true, command: COMMAND}}}"
 
 
 @dataclass
@@ -102,7 +102,10 @@ def start_containers(engine: Engine) -> dict[str, int]:
 
 def deploy(engine: Engine, project: Path, version: int) -> None:
     (project / "compose.yaml").write_text(PROJECT.replace("VERSION", str(version)))
-    engine.cli("compose", "--project-directory", str(project), "up", "-d")
+    if version == 1:
+        engine.cli("compose", "--project-directory", str(project), "up", "-d")
+    else:
+        engine.cli("upgrade", "--project-directory", str(project))
     engine.wait_for(lambda: versions(engine)[-1:] == [str(version)])
 
 
@@ -112,10 +115,16 @@ def versions(engine: Engine) -> list[str]:
 
 
 def make_history(engine: Engine, project: Path) -> None:
-    """Leave an updated project, a snapshot of a volume that has changed since, and a removed container and volume."""
+    """Leave an updated project, a held-back version, a snapshot, and a removed container with its volume."""
     install_plugin(engine)
+    install_cli_plugins(engine)
     deploy(engine, project, 1)
     deploy(engine, project, 2)
+    blog = project / "blog.yaml"
+    blog.write_text(BLOG.replace("COMMAND", "sleep 10000"))
+    engine.cli("compose", "-f", str(blog), "up", "-d")
+    blog.write_text(BLOG.replace("COMMAND", "sleep never"))
+    assert engine.cli("upgrade", "-f", str(blog), check=False).returncode == 3
     engine.cli("run", "--rm", "-v", "notes:/notes", "busybox", "sh", "-c", "echo first > /notes/text")
     engine.post("/snapshots/create?of=notes&name=first")
     engine.cli("run", "--rm", "-v", "notes:/notes", "busybox", "sh", "-c", "echo second > /notes/text")
@@ -131,7 +140,8 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     etc = copy_of_etc(folder / "etc", subuid=ids, subgid=ids)
     (etc / "resolv.conf").unlink(missing_ok=True)  # It may be a link to a file of the machine.
     (etc / "resolv.conf").write_text(f"nameserver {NAME_SERVER}\n")
-    with contextlib.closing(Engine(config_flag(folder), "--live-restore", etc=etc)) as engine:
+    flags = (config_flag(folder), "--live-restore", "--deployment-observation=1")
+    with contextlib.closing(Engine(*flags, etc=etc)) as engine:
         engine.source = former
         engine.start()
         engine.load_busybox()
@@ -177,12 +187,20 @@ def test_an_egress_list_holds_from_its_first_look_up(host: Host) -> None:
 def test_a_project_of_the_former_engine_is_upgraded_and_rolled_back(host: Host) -> None:
     engine = host.engine
     sidecar = state(engine, "shop-sidecar-1", "Pid")
-    (host.project / "compose.yaml").write_text(PROJECT.replace("VERSION", "3"))
-    engine.cli("upgrade", "--project-directory", str(host.project))
+    deploy(engine, host.project, 3)
     engine.wait_for(lambda: versions(engine) == ["1", "2", "3"] * 2)
     assert state(engine, "shop-sidecar-1", "Pid") == sidecar
     engine.cli("rollback", "--with-data", "shop")
     engine.wait_for(lambda: versions(engine) == ["1", "2", "2"] * 2)
+    engine.cli("rollback", "--with-data", "shop")  # The former engine has made this upgrade.
+    engine.wait_for(lambda: versions(engine) == ["1", "1"] * 2)
+
+
+def test_a_version_that_the_former_engine_has_rolled_back_is_still_held_back(host: Host) -> None:
+    pid = state(host.engine, "blog-app-1", "Pid")
+    done = host.engine.cli("upgrade", "-f", str(host.project / "blog.yaml"), check=False)
+    assert (done.returncode, "was rolled back before" in done.stdout) == (1, True), done
+    assert state(host.engine, "blog-app-1", "Pid") == pid
 
 
 def test_a_snapshot_of_the_former_engine_is_restored(host: Host) -> None:
