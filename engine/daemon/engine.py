@@ -165,6 +165,7 @@ class Engine:
             await self._reactors.swarm.stop()
             await self._reactors.plugins.stop_if_unneeded()
             await self._reactors.containers.health.record_streaks()
+            await self._reactors.containers.execs.repeats.move_all_to_log()
             await self._reactors.placements.observe_all()
             await recorder.end()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import time
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -358,3 +359,19 @@ def test_a_repeat_is_recorded_when_it_is_killed_or_runs_long(engine: Engine, hos
         engine.wait_for(lambda: slow in recorded_execs(engine))
         engine.restart()
         assert engine.json(f"/exec/{slow}/json")["Running"]
+
+
+@pytest.mark.slow
+def test_a_repeat_that_ends_during_a_restart_of_the_engine_keeps_its_exit_code(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("run", "-d", "--name=host", "-v", f"{tmp_path}:/gate", "busybox", "sleep", "1000")
+    script = "echo begun; while [ -e /gate/closed ]; do sleep 0.05; done; echo ended; exit 7"
+    probe(engine, script)
+    (tmp_path / "closed").touch()
+    repeat = engine.create_exec("host", "sh", "-c", script, AttachStdout=True)
+    with hijacked(engine, f"/exec/{repeat}/start", {}) as stream:
+        stream.read_until(b"begun")
+        engine.stop()
+        (tmp_path / "closed").unlink()
+        stream.read_until(b"ended")
+        engine.start()
+    engine.wait_for(lambda: engine.json(f"/exec/{repeat}/json")["ExitCode"] == 7)

@@ -38,6 +38,8 @@ SHORT_S = 10.0
 """An exec that runs longer is always recorded."""
 COUNT_INTERVAL_S = 1800.0
 """How often the count of a series that continues is recorded."""
+SHUTDOWN_S = 2.0
+"""How long a stop of the engine waits for repeats to be recorded. A full disk would hold it up for good."""
 COUNT_ACTION = "exec_repeat"
 
 
@@ -203,6 +205,12 @@ class ExecRepeats:
         repeat.unrecorded_wait.cancel()
         while exec_id in self._open:
             await repeat.changed.next.wait()
+
+    async def move_all_to_log(self) -> None:
+        """Record the repeats that run, before the engine stops. Their clients ask the next engine for the exit code."""
+        with trio.move_on_after(SHUTDOWN_S):
+            for exec_id in list(self._open):
+                await self.move_to_log(exec_id)
 
     async def record(self, repeat: Repeat, *reports: Command) -> None:
         """Append a started repeat to the log, with further reports. This waits as long as the disk is full."""
