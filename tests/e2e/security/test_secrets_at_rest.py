@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import subprocess
+import time
 
 import pytest
 
@@ -73,7 +74,7 @@ def test_arguments_and_annotations_are_encrypted_and_clients_still_get_them(engi
     listed = engine.out("ps", "--no-trunc", "--filter", f"label={label}", "--format", "{{.Command}} {{.Labels}}")
     assert listed.count("starfish") == 2
     assert engine.json("/system/df?verbose=1&type=container")["ContainerUsage"]["Items"][0]["Command"].endswith("fish")
-    assert label in engine.out("events", "--since", "1h", "--until", "0s", "--filter", f"label={label}")
+    assert label in engine.out("events", "--since=1h", f"--until={time.time():.6f}", f"--filter=label={label}")
     engine.cli("kill", "cache")
     engine.cli("container", "prune", "-f", "--filter", f"label!={label}")
     assert "sh '<sealed>'" in engine.replay("sql", "select command from containers").stdout
