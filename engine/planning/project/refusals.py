@@ -56,6 +56,9 @@ def undecided(inventory: Inventory) -> Iterator[str]:
         elif mount is not None and _can_be_copied(entry):
             label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
             choices.insert(0, f"give {mount.service} the label `{label}` to have it copied")
+            if entry.is_writable:
+                choices[0] += " while in use, which is not safe for a database"
+                choices.insert(0, "move it to a folder such as /srv")
         yield f"{with_reason(entry)}: {', or '.join(choices)}"
 
 

@@ -101,6 +101,8 @@ def test_each_file_is_saved_once_or_named(
     [
         (Zone.NO_DATA, "/dev/null /proc /sys/fs /run/docker.sock /var/run /etc/localtime /lib/modules /engine/layers"),
         (Zone.SYSTEM, "/ /etc /etc/passwd /etc/ssl/certs /etc/cron.d /var/log /var/log/journal /run/media /root /srv"),
+        (Zone.SYSTEM, "/usr /usr/bin/docker /usr/local /usr/local/bin /usr/local/lib/ishmael /usr/local/etc/x"),
+        (Zone.ORDINARY, "/usr/local/docker/shop/data /usr/docker"),
         (Zone.SYSTEM, "/engine/volumes /engine/volumes/db/_data"),
         (Zone.ORDINARY, "/etc/letsencrypt /etc/docker/compose/db /etc/apt/sources.list.d /run/media/anna/disk /srv/db"),
     ],
@@ -139,6 +141,7 @@ def test_a_writable_system_path_and_large_read_only_data_are_undecided() -> None
     zones = {"/var/log": Zone.SYSTEM, "/usr": Zone.SYSTEM}
     inventory = backup_of(mounts, zones, obstacles={"/films": Obstacle("too large", may_include=True)})
     assert [sentence.partition(" ")[0] for sentence in undecided(inventory)] == ["/films", "/var/log"]
+    assert ["not safe for a database" in sentence for sentence in undecided(inventory)] == [False, True]
     assert not list(undecided(backup_of(mounts, zones, excluded=["/films", "/var/log"])))
 
 
