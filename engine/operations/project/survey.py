@@ -39,7 +39,7 @@ from engine.operations.project.mount_checks import MountChecks
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
-from engine.planning.project.mounts import mounts_of, places_of_other_projects, volume_named
+from engine.planning.project.mounts import ForeignPlace, mounts_of, places_of_other_projects, volume_named
 from engine.planning.project.redirects import bind_source, escaping_link, writers_of_host
 from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
@@ -144,12 +144,13 @@ class ProjectSurveyor:
                 if volume.labels.get(PROJECT_LABEL) == request.project and volume.name not in mounted:
                     finder.sources.setdefault(volume.name, SourceFacts(Kind.VOLUME))
         if request.purpose is Purpose.BACKUP:
+            places = places_of_other_projects(request.project, views)
             facts = facts._replace(
                 folder=await finder.add_path(normalized(request.folder)) if request.folder else "",
                 files=[await finder.add_path(normalized(path)) for path in request.own_files],
                 excluded=[source for value in request.excluded for source in await finder.add_excluded(value)],
                 paths_without_data=await self._files.paths_without_data(),
-                foreign=await finder.ordinary(places_of_other_projects(request.project, views)),
+                foreign=await finder.saved_by_others(places, request.excluded_if_present),
             )
             finder.doubt_links(views)
         facts = facts._replace(obstacles=finder.errors)
@@ -394,21 +395,31 @@ class _SourceFinder:
             raise _nothing_to_exclude(value)
         return [await self.add_path(normalized(value))]
 
-    async def ordinary(self, places: Mapping[str, str]) -> dict[str, str]:
-        """Return the volumes among other projects' places, and the paths that can be data, as real paths.
+    async def saved_by_others(self, places: Mapping[str, ForeignPlace], excluded: Collection[str]) -> dict[str, str]:
+        """Return the places that this project can leave to the backups of others, each with that other project.
 
         Only places that overlap this project's sources are examined, so that the others' disks may sleep or be away.
         """
         own = [Folder(source) for source in self.sources]
         found = {}
-        for place, project in places.items():
-            if not place.startswith("/"):
-                found[place] = project
-            elif any(overlap(Folder(place), source) for source in own):
-                with suppress(DriverError):
-                    if (await self._files.examine(place, place)).zone is Zone.ORDINARY:
-                        found[place] = project
+        for name, place in places.items():
+            if name in excluded:
+                continue
+            with suppress(DriverError):
+                is_near = any(overlap(Folder(name), source) for source in own)
+                if not name.startswith("/") or (is_near and await self._is_saved(name, place)):
+                    found[name] = place.project
         return found
+
+    async def _is_saved(self, path: str, place: ForeignPlace) -> bool:
+        if (await self._files.examine(path, path)).zone is not Zone.ORDINARY:
+            return False
+        if not place.compose_file:
+            return True
+        # A project's folder may be a home, which a restore keeps. So each project saves what it mounts from there.
+        if any(path in folders_above(source) for source in self.sources):
+            return False
+        return (await self._files.examine(place.compose_file, place.compose_file)).exists
 
 
 def _is_written(mounts: Sequence[Mount]) -> bool:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.compose import WORKING_DIR_LABEL, project_of, service_name
+from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, WORKING_DIR_LABEL, project_of, service_name
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import SNAPSHOT_LABEL, excluded_paths, included_paths
 from engine.aggregates.values.volume.drivers import LOCAL
@@ -67,20 +68,32 @@ def _planned_volume(mount: WantedMount) -> VolumeState:
     return VolumeState(name=VolumeName(mount.source), driver=mount.driver or LOCAL.name, options=mount.options)
 
 
-def places_of_other_projects(project: str, views: Views) -> dict[str, str]:
-    """Return the folder and the writable sources of all other projects, each with the name of its project."""
-    places = {}
+class ForeignPlace(NamedTuple):
+    """A volume or a path that the backup of another project should have.
+
+    Attributes:
+        compose_file: For that project's folder, its first Compose file; "" for a source that it can write.
+    """
+
+    project: str
+    compose_file: str = ""
+
+
+def places_of_other_projects(project: str, views: Views) -> dict[str, ForeignPlace]:
+    """Return the folder and the writable sources of all other projects."""
+    folders, sources = {}, {}
     for state in views.containers:
         labels = state.config.labels or {}
         other = project_of(labels)
         if other in ("", project):
             continue
-        if (folder := labels.get(WORKING_DIR_LABEL, "")).startswith("/"):
-            places[normalized(folder)] = other
+        folder, file = labels.get(WORKING_DIR_LABEL, ""), labels.get(CONFIG_FILES_LABEL, "").partition(",")[0]
+        if folder.startswith("/") and file.startswith("/"):
+            folders[normalized(folder)] = ForeignPlace(other, normalized(file))
         for point in state.mounts:
             if point.rw and (names := places_of(state, point, views)):
-                places[names[-1].name] = other
-    return places
+                sources[names[-1].name] = ForeignPlace(other)
+    return folders | sources
 
 
 def unmatched_labels(inventory: Inventory, services: Mapping[str, WantedService]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.backup.server import service
+from tests.support.backup.server import service, start_command
 from tests.support.backup.shared_server import SharedServer, shared_server
 from tests.support.upgrade.shared_host import ALICE
 
@@ -152,3 +152,21 @@ def test_a_lost_repository_and_a_missed_run_are_one_warning_for_all_projects(sit
         server.engine.wait_for(lambda: "should save new, wiki" in server.conditions().get("--all", ""))
         server.run("docker backup reset --all")
         assert server.conditions() == {}
+
+
+def test_a_project_saves_what_it_reads_unless_another_backup_really_has_it(site: Path) -> None:
+    with shared_server(site) as old:
+        old.run("restic init; mkdir -p home/photos pool/music shelf/renamed")
+        old.run("echo 1 > home/photos/a; echo 2 > pool/music/a; echo 3 > shelf/renamed/a")
+        old.deploy("home", {"app": service()})
+        old.deploy("files", {"app": service(volumes=["../pool:/pool"])})
+        old.deploy("shelf/renamed", {"app": service()})
+        old.run("mv shelf/renamed/compose.yaml shelf/renamed/stack.yaml")
+        mounts = ["../home/photos:/photos:ro", "../pool/music:/music:ro", "../shelf:/shelf:ro"]
+        old.deploy("reader", {"app": service(volumes=mounts)})
+        old.run(f"docker backup --all --exclude {site}/pool")
+    lose_everything(site)
+
+    with shared_server(site) as new:
+        new.run(start_command(new.run("docker backup restore --yes reader")))
+        assert read(new, "reader", "/photos/a", "/music/a", "/shelf/renamed/a") == ["1", "2", "3"]
