@@ -303,6 +303,7 @@ class UpgradePlan:
         for name in filter(self._own_changes.__contains__, part):
             yield from self._about_switches(name, subject)
             yield from self._about_shared_network(name, subject)
+        yield from self._about_network_guests(part, subject)
         if self._request.retry:
             return
         if held := self._held(part):
@@ -373,6 +374,20 @@ class UpgradePlan:
                 text = f"{subject} {other} uses the network of {name}, and its profile is not active"
                 advice = f"Add the profile of {other} to `COMPOSE_PROFILES` in the project's `.env`."
                 yield refusal(f"profile {other}", text, advice)
+
+    def _about_network_guests(self, part: Sequence[str], subject: str) -> Iterator[Omission]:
+        """Yield each container outside the project that would lose its network, as one behind a VPN container does."""
+        stopped = self._own_changes.keys() & set(part) if self._request.online else part
+        owners = {container.container_id: name for name in stopped for container in self._deployed.get(name, ())}
+        for guest in self._views.containers:
+            name = owners.get(self._views.containers.network_owner(guest))
+            if name and guest.alive and owning_project(guest.config.labels) != self._state.project:
+                text = f"{subject} {guest.name} uses the network of {name}, and is not in this project"
+                advice = (
+                    f"Move it into this project, with `network_mode: service:{name}`. "
+                    f"Or remove {guest.name}, and create it again after the upgrade."
+                )
+                yield refusal(f"network guest {guest.name}", text, advice)
 
     def _pull_error(self, name: str) -> str:
         """Return why a service's images cannot be had from their registries; "" if they can."""

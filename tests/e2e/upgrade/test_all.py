@@ -186,3 +186,16 @@ def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: S
     assert host.texts() == [f"`docker upgrade --all` has news.\n{news}"]
     assert (host.version("wiki"), host.warning()) == ("1.2.3", "")
     assert (tmp_path / "access.log").read_text().count("/tags/list") == 1
+
+
+def test_a_service_is_left_out_while_another_project_uses_its_network(host: SharedHost) -> None:
+    host.write("vpn/compose.yaml", {"services": {"app": host.service()}})
+    host.write("guest/compose.yaml", {"services": {"app": host.service(network_mode="container:vpn-app-1")}})
+    host.deploy("vpn")
+    host.run("guest", "compose", "up", "-d")
+    host.publish("2")
+    assert "guest-app-1 uses the network of app" in host.night(code=1)
+    assert host.version("vpn") == "1"
+    host.run("guest", "compose", "down")
+    host.run("vpn", "upgrade")
+    assert host.version("vpn") == "2"
