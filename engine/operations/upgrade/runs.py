@@ -141,8 +141,11 @@ class UpgradeRuns:
             return ""
         if not await self.records.has_model(run.state.project, run.request):
             return "Compose now reads other settings than at its last `docker upgrade`"
-        services = run.plan.with_other_settings()
-        return f"the containers of {messages.listed(services)} have other settings than its files" if services else ""
+        if services := run.plan.with_other_settings():
+            return f"the containers of {messages.listed(services)} have other settings than its files"
+        if services := run.plan.with_other_local_images():
+            return f"a new image of {messages.listed(services)} was built or loaded, but not deployed"
+        return ""
 
     async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
         """Upgrade a Compose project if its containers differ from the services in the request.

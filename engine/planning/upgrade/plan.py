@@ -180,6 +180,18 @@ class UpgradePlan:
         """Return the services whose containers differ from the file in more than their images."""
         return sorted(filter(self._change_of_settings, self._wanted.keys() & self._deployed.keys()))
 
+    def with_other_local_images(self) -> list[str]:
+        """Return the services for which no registry is asked, and whose tags name images that they do not run."""
+
+        def has_other_image(name: str) -> bool:
+            wanted = self._wanted[name]
+            local = wanted.images.difference(wanted.refreshed, wanted.required)
+            known = {"", *self.images.deployed[name]}
+            used = local & {wanted.image, *wanted.mounted_images}
+            return any(tagged_id(image, self._views.images) not in known for image in used)
+
+        return sorted(filter(has_other_image, self._wanted.keys() & self._deployed.keys()))
+
     def _is_pruned_job(self, name: str) -> bool:
         """Return whether a service has no container, although a present one has waited for it to complete."""
         needs = (depends_on(container.config.labels).get(name) for container in self.containers if container.run)

@@ -199,3 +199,17 @@ def test_a_service_is_left_out_while_another_project_uses_its_network(host: Shar
     host.run("guest", "compose", "down")
     host.run("vpn", "upgrade")
     assert host.version("vpn") == "2"
+
+
+def test_an_image_that_was_only_built_waits_for_a_person(host: SharedHost) -> None:
+    host.write("wiki/Dockerfile", f"FROM {host.image}")
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(image="own", build=".")}})
+    host.deploy("wiki")
+    assert "wiki is up to date" in host.night()
+    host.write("wiki/Dockerfile", f"FROM {host.image}\nLABEL org.opencontainers.image.version=draft")
+    host.run("wiki", "compose", "build")
+    assert "was built or loaded, but not deployed" in host.night()
+    assert (host.version("wiki"), host.warning()) == ("1", "`docker upgrade --all` skips wiki")
+    host.run("wiki", "upgrade")
+    assert "wiki is up to date" in host.night()
+    assert host.version("wiki") == "draft"
