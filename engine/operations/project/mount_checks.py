@@ -57,6 +57,19 @@ class MountChecks:
                     break
         return found
 
+    async def find_replaced_file(self, inventory: Inventory) -> tuple[str, str] | None:
+        """Return a single file that was replaced since a running container has bound it, and that container's name."""
+        for entry in inventory:
+            if entry.kind is not Kind.FILE or entry.category in _UNCHECKED or entry.obstacle is not None:
+                continue
+            for mount in entry.mounts:
+                state = self._store.views.containers.get(mount.container_id)
+                if state is not None and state.alive:
+                    change = await self._processes.mount_change(state.pid, mount.path, entry.source, ())
+                    if change in (MountChange.DELETED, MountChange.MOVED):
+                        return mount.source, state.name
+        return None
+
     async def find_journal(self, mounts: Sequence[Mount]) -> str:
         """Return why a single file alone is not the data of a stopped container, with the remedy; "" if it is.
 

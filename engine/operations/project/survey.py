@@ -277,6 +277,10 @@ class ProjectSurveyor:
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [refusal("room", text, advice)]
 
+    async def find_replaced_file(self, survey: Survey) -> tuple[str, str] | None:
+        """Return a single file whose present contents a running container lacks, and that container's name."""
+        return await self._mount_checks.find_replaced_file(survey.inventory)
+
     async def writers_of(self, project: str, paths: Sequence[str]) -> dict[str, str]:
         """Return those of the absolute paths that a project's containers can change, each with such a container.
 

@@ -24,6 +24,7 @@ from engine.planning.project.inventory import data_of
 from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.check import EXTENSION_S_MAX
+from engine.planning.upgrade.messages import listed
 from engine.planning.upgrade.plan import Facts, UpgradePlan
 from engine.planning.upgrade.switches import switched_sources
 from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
@@ -76,6 +77,17 @@ class UpgradePlanner:
         }
         facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns())
         return Run(state, request, survey, UpgradePlan(state, request, facts, views))
+
+    async def find_undeployed_change(self, run: Run) -> str:
+        """Return what new containers would get besides images from registries, as a clause; or ""."""
+        if services := run.plan.with_other_settings():
+            return f"the containers of {listed(services)} have other settings than its files"
+        if services := run.plan.with_other_local_images():
+            return f"a new image of {listed(services)} was built or loaded, but not deployed"
+        if replaced := await self._surveyor.find_replaced_file(run.survey):
+            path, container = replaced
+            return f"{path} was edited, and {container} has the former file until `docker restart {container}`"
+        return ""
 
     async def check(self, run: Run, cause: Cause) -> Run:
         """Check before an upgrade that its snapshot could be taken, and that a rollback would succeed.

@@ -141,11 +141,7 @@ class UpgradeRuns:
             return ""
         if not await self.records.has_model(run.state.project, run.request):
             return "Compose now reads other settings than at its last `docker upgrade`"
-        if services := run.plan.with_other_settings():
-            return f"the containers of {messages.listed(services)} have other settings than its files"
-        if services := run.plan.with_other_local_images():
-            return f"a new image of {messages.listed(services)} was built or loaded, but not deployed"
-        return ""
+        return await self._planner.find_undeployed_change(run)
 
     async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
         """Upgrade a Compose project if its containers differ from the services in the request.

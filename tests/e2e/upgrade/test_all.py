@@ -213,3 +213,17 @@ def test_an_image_that_was_only_built_waits_for_a_person(host: SharedHost) -> No
     host.run("wiki", "upgrade")
     assert "wiki is up to date" in host.night()
     assert host.version("wiki") == "draft"
+
+
+def test_an_edited_file_that_no_container_has_read_waits_for_a_person(host: SharedHost) -> None:
+    host.write("wiki/app.conf", "works")
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(volumes=["./app.conf:/app.conf:ro"])}})
+    host.deploy("wiki")
+    (host.root / "wiki/app.conf").unlink()
+    host.write("wiki/app.conf", "half edited")
+    host.publish("2")
+    assert "`docker restart wiki-app-1`" in host.night()
+    assert host.version("wiki") == "1"
+    host.run("", "restart", "wiki-app-1")
+    host.night()
+    assert (host.version("wiki"), host.warning()) == ("2", "")
