@@ -14,7 +14,7 @@ from pathlib import Path
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose, compose_options
-from engine.cli.plugins.projects import COMPOSE, absolute, service_containers
+from engine.cli.plugins.projects import COMPOSE, absolute, folder_of, service_containers
 from engine.lib.files import is_file
 
 _FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
@@ -27,8 +27,16 @@ def check_same_files(client: Client, compose: Compose, arguments: Namespace, pro
         return
     rows = service_containers(client, project)
     labels = max(rows, key=lambda row: row["Created"])["Labels"] if rows else {}
-    files = _existing(labels.get(f"{COMPOSE}project.config_files", "").split(","))
-    env_files = _existing(labels.get(f"{COMPOSE}project.environment_file", "").split(","))
+    former_folder, folder = labels.get(f"{COMPOSE}project.working_dir", "/"), folder_of(arguments)
+
+    def labelled(label: str) -> list[str]:
+        """Return the files of a label that exist. They may have moved together with the project's folder."""
+        paths = filter(None, labels.get(f"{COMPOSE}project.{label}", "").split(","))
+        return _existing(
+            path if is_file(path) else path.replace(f"{former_folder}/", f"{folder}/", 1) for path in paths
+        )
+
+    files, env_files = labelled("config_files"), labelled("environment_file")
     files_of_run = _compose_files(compose, arguments) if files or env_files else []
     read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))
     if unread := [path for path in (*files, *env_files) if os.path.realpath(path) not in read]:
@@ -41,12 +49,17 @@ def check_same_files(client: Client, compose: Compose, arguments: Namespace, pro
         )
 
 
-def invocation_of(compose: Compose, arguments: Namespace) -> dict[str, object]:
-    """Return how this run calls Compose, as the engine records it (`Invocation`)."""
+def invocation_of(compose: Compose, arguments: Namespace, deployed_files: Iterable[str]) -> dict[str, object]:
+    """Return how this run calls Compose, as the engine records it (`Invocation`).
+
+    `deployed_files` are the Compose files of the project's containers. The timer can then tell a later deployment from
+    a file that the user has dropped.
+    """
     files = _compose_files(compose, arguments)
     others = [*_env_files(files, arguments), *compose_model.service_files(compose.model_with_env_files() or {})]
     if not arguments.file:
         others += default_paths(os.curdir)
+    others += set(deployed_files).difference(map(absolute, files))
     folders = [*arguments.project_directory[-1:], *map(os.path.dirname, files), os.curdir]
     return {
         "Folder": absolute(os.curdir),

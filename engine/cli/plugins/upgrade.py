@@ -21,6 +21,7 @@ from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup.objects import id_of_image
+from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
 from engine.cli.plugins.compose_files import check_same_files, invocation_of
@@ -242,7 +243,8 @@ def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) 
     if model["name"] != name:
         raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
     check_same_files(client, compose, arguments, name)
-    invocation = invocation_of(compose, arguments)
+    deployments = recorded_deployments(client, service_containers(client, name))
+    invocation = invocation_of(compose, arguments, (path for found in deployments for path in found.files))
     inactive = compose.inactive_services(model)
     frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
     return _Run(client, frozen, arguments, invocation, is_repeated=False)

@@ -99,7 +99,7 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
     if record is None or record["Uid"] is None:
         return _without_record(client, project, rows, is_from_elsewhere=bool(record))
     if not is_directory(folder := record["Invocation"]["Folder"]):
-        return _skipped(project, "moved", f"{folder} is gone. If it was moved, run `docker upgrade` in its new place.")
+        return _about_moved(project, folder, record)
     invocation = record["Invocation"]
     files = [*invocation["ComposeFiles"], *invocation["OtherFiles"]]
     if skipped := _about_writable(client, project, invocation["ProjectFolder"], files):
@@ -118,6 +118,11 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
     if os.geteuid() not in (0, account.user.pw_uid):
         raise CommandError(f"Only root can upgrade {project} as {account.user.pw_name}.")
 
+    advice = f"Check its files, and then run `{command}` as {account.user.pw_name}."
+    # Compose's hash of a service lacks some settings, such as the files of its secrets.
+    if deployments and (unread := sorted(_real_paths(deployments[0].files) - _real_paths(files))):
+        return _skipped(project, "changed", f"it was deployed with {unread[0]} since its last upgrade. {advice}")
+
     def attempt() -> Any:
         repeated = arguments.parser.parse_args(options)
         repeated.min_age, repeated.dry_run = arguments.min_age, arguments.dry_run
@@ -130,11 +135,19 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
 
     answer = account.call(attempt)
     if "Changed" in answer:
-        advice = f"Check its files, and then run `{command}` as {account.user.pw_name}."
         return _skipped(project, "changed", f"{answer['Changed']} {advice}")
     running = {row["Labels"].get(f"{COMPOSE}service", "") for row in rows if row["State"] in _RUNNING}
     notice = _about_other_services(project, sorted(running.difference(answer["Services"])))
     return Result(answer["ExitCode"], answer.get("Summary", ""), notice)
+
+
+def _about_moved(project: str, folder: str, record: Mapping[str, Any]) -> Result:
+    """Advise commands that name the project, because a folder with another name would get new, empty volumes."""
+    recorded = record["Invocation"]["Options"]
+    name = [] if "--project-name" in recorded else ["--project-name", project]
+    up = shlex.join(["docker", "compose", *name, *recorded, "up", "-d"])
+    upgrade = shlex.join(["docker", "upgrade", *name, *_options_of(record)])
+    return _skipped(project, "moved", f"{folder} is gone. If it was moved, run `{up} && {upgrade}` in its new place.")
 
 
 def _about_other_services(project: str, services: Sequence[str]) -> Notice | None:

@@ -227,3 +227,45 @@ def test_an_edited_file_that_no_container_has_read_waits_for_a_person(host: Shar
     host.run("", "restart", "wiki-app-1")
     host.night()
     assert (host.version("wiki"), host.warning()) == ("2", "")
+
+
+def test_a_project_that_now_runs_from_a_copy_of_its_folder_is_not_deployed_from_the_old_one(host: SharedHost) -> None:
+    model = {"services": {"app": host.service(secrets=["key"])}, "secrets": {"key": {"file": "key"}}}
+    for folder, key in (("wiki", "old"), ("disk/wiki", "new")):
+        host.write(f"{folder}/compose.yaml", model)
+        host.write(f"{folder}/key", key)
+    host.deploy("wiki")
+    host.run("wiki", "compose", "down")
+    host.run("disk/wiki", "compose", "up", "-d")
+    host.publish("2")
+    assert f"run `cd {host.root}/disk/wiki && docker upgrade " in host.night()
+    assert host.version("wiki") == "1"
+    host.run("disk/wiki", "upgrade")
+    host.publish("3")
+    host.night()
+    assert (host.version("wiki"), host.engine.out("exec", "wiki-app-1", "cat", "/run/secrets/key")) == ("3", "new")
+
+
+def test_a_file_that_a_person_has_dropped_does_not_stop_the_timer(host: SharedHost) -> None:
+    host.write("wiki/compose.yaml", {"services": {"app": host.service()}})
+    host.write("wiki/empty.yaml", {"services": {}})
+    host.deploy("wiki", "-f", "compose.yaml", "-f", "empty.yaml")
+    host.run("wiki", "upgrade", "-f", "compose.yaml")
+    host.publish("2")
+    host.night()
+    assert host.version("wiki") == "2"
+
+
+def test_a_moved_project_keeps_its_second_file_and_its_data(host: SharedHost) -> None:
+    host.write("wiki/data/rows", "100")
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(volumes=["./data:/data"])}})
+    host.write("wiki/live.yaml", {"services": {"app": {"environment": ["AUTH=on"]}}})
+    host.deploy("wiki", "-f", "compose.yaml", "-f", "live.yaml")
+    (host.root / "wiki").rename(host.root / "moved")
+    assert "live.yaml, which this run does not read" in host.run("moved", "upgrade", "-p", "wiki", code=1)
+    for command in host.night().partition("If it was moved, run `")[2].partition("`")[0].split(" && "):
+        host.run("moved", *command.split()[1:])
+    host.publish("2")
+    host.night()
+    assert host.version("wiki") == "2"
+    assert host.engine.out("exec", "wiki-app-1", "sh", "-c", "echo $AUTH $(cat /data/rows)") == "on 100"
