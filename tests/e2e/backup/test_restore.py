@@ -168,6 +168,7 @@ def test_the_placeholder_of_an_inactive_profile_does_not_prevent_a_backup(tmp_pa
         server.run(f"cd shop; {with_tools} up -d; docker backup; {with_tools} down -v")
         server.run(start_command(server.run(f"mv shop lost; {RESTORE}")))
         server.run("cd shop; docker backup")
+        server.run("mv shop elsewhere; docker backup -p shop")  # Without the files, the profiles are not known.
 
 
 def test_a_pruned_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path) -> None:

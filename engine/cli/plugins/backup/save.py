@@ -23,6 +23,7 @@ from engine.cli.plugins.backup.restic import Restic, Saved
 from engine.cli.plugins.backup.view import mount_layers, plan_view
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.output import print_table, print_warnings, say
+from engine.cli.plugins.projects import service_containers
 from engine.formats.project.inventory import Category, Inventory, Kind, Method, folders_above
 from engine.formats.project.listing import describe, with_reason
 from engine.lib.gocompat.units import human_size
@@ -135,8 +136,12 @@ class _Backup:
         """Check what needs no snapshot, and return the engine's messages. The run lasts until they are closed."""
         job = self._job
         waiting = objects.services_with_placeholders(self._client, job.project)
-        if active := waiting & job.files.services.keys() if job.files and job.files.services else waiting:
-            raise CommandError(f"{min(active)} was restored, but not started yet. Start the project first.")
+        if job.files and job.files.services:
+            waiting &= job.files.services.keys()
+        elif any(row["State"] == "running" for row in service_containers(self._client, job.project)):
+            waiting.clear()  # The project was started, so these are the services of inactive profiles.
+        if waiting:
+            raise CommandError(f"{min(waiting)} was restored, but not started yet. Start the project first.")
         self._earlier_ids = self._restic.snapshot_ids(job.project)
         return closing(self._client.messages("POST", f"/backups/{job.project}/run", document=job.request()))
 
