@@ -170,3 +170,16 @@ def test_a_project_saves_what_it_reads_unless_another_backup_really_has_it(site:
     with shared_server(site) as new:
         new.run(start_command(new.run("docker backup restore --yes reader")))
         assert read(new, "reader", "/photos/a", "/music/a", "/shelf/renamed/a") == ["1", "2", "3"]
+
+
+def test_a_project_is_started_after_the_one_whose_network_it_uses(site: Path) -> None:
+    with shared_server(site) as old:
+        old.run("restic init")
+        old.deploy("vpn", {"app": service(volumes=["/state"])})
+        old.deploy("client", {"app": service(network_mode="container:vpn-app-1")})
+        old.night()
+    lose_everything(site)
+
+    with shared_server(site) as new:
+        new.run("\n".join(start_commands(new.run(RESTORE))))
+        assert sorted(new.run("docker ps --format '{{.Names}}'").split()) == ["client-app-1", "vpn-app-1"]

@@ -33,7 +33,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         anonymous: The anonymous volume at each path.
-        inspected: The output of `docker inspect`, for people. A restore does not use it.
+        inspected: The output of `docker inspect`, for people. A restore reads only which other containers it needs.
     """
 
     name: str
@@ -125,6 +125,14 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def project(self) -> str:
         return self.inventory.project
+
+    @property
+    def joins_other_projects(self) -> bool:
+        """Whether a container uses the namespace of one that is not in this project, as behind a VPN container."""
+        own = {f"container:{container.inspected['Id']}" for container in self.containers}
+        hosts = (container.inspected["HostConfig"] for container in self.containers)
+        modes = {host.get(key, "") for host in hosts for key in ("NetworkMode", "PidMode", "IpcMode")}
+        return any(mode.startswith("container:") for mode in modes - own)
 
     def path_of(self, entry: Entry) -> str:
         """Return where the files of a saved entry are in the snapshot."""

@@ -169,9 +169,9 @@ class HostRestore:
         """Say how to start each project, or why it must not be started yet."""
         commands, problem_count = [], 0
         redeploy = "Deploy it as you did before, under the same name."
-        for project, images in missing_images.items():
+        for project in sorted(missing_images, key=lambda name: restores[name].index.joins_other_projects):
             restore = restores[project]
-            start = restore.check(plans[project], images, tries_homes=True)
+            start = restore.check(plans[project], missing_images[project], tries_homes=True)
             problems = [*start.problems, *_about_suppliers(restore.suppliers(), self._failures)]
             if restore.index.unsaved:
                 say(f"The backup of {project} does not have: {', '.join(restore.index.unsaved)}.")
