@@ -240,3 +240,16 @@ def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(
     library = "mv shop/media half; mkdir shop/media; echo other > shop/media/photo"
     assert f"{tmp_path}/shop/media is not empty" in server.run(f"{library}; {RESTORE}", 1)
     assert start(server, server.run(f"rm -r shop/media; mv half shop/media; {RESTORE}")) == ["1", "2", "3"]
+
+
+def test_a_system_file_that_the_new_host_lacks_is_named_before_the_start(tmp_path: Path) -> None:
+    """The tests have a mount namespace of their own, so the machine's folder stays as it is."""
+    with running_server(tmp_path) as server:
+        server.run("restic init; mount -t tmpfs none /usr/local/etc")
+        try:
+            server.run("echo settings > /usr/local/etc/app.conf")
+            server.deploy("shop", {"app": service(volumes=["/usr/local/etc/app.conf:/app.conf:ro"])})
+            server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; rm /usr/local/etc/app.conf")
+            assert "/usr/local/etc/app.conf. Create that file" in server.run(RESTORE, 1)
+        finally:
+            server.run("umount /usr/local/etc")

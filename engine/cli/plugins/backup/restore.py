@@ -348,7 +348,14 @@ class Restore:
         if tries_homes and start.other_home:
             other, _ = self._compare(deployment, restored, {"HOME": start.other_home})
             start = other if len(other.problems) < len(start.problems) else start
-        return Start(start.command, [*problems, *start.problems])
+        return Start(start.command, [*problems, *start.problems, *self._missing_files()])
+
+    def _missing_files(self) -> Iterator[str]:
+        """Yield a sentence for each mounted file that neither the backup nor this host has, such as one in /etc."""
+        for entry in self.index.inventory.unsaved():
+            is_system_file = entry.kind is Kind.FILE and entry.category is Category.SYSTEM
+            if is_system_file and entry.mounts and not has_entry(path := entry.mounts[0].source):
+                yield f"The backup does not have {path}. Create that file, or Compose creates a folder there."
 
     def _compare(
         self, deployment: Deployment, restored: Sequence[Place], variables: Mapping[str, str]
