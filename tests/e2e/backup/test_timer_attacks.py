@@ -94,3 +94,17 @@ def test_an_included_file_cannot_make_compose_contact_a_server(site: Path) -> No
         server.night()
         server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --all --yes", 1)
         assert select.select([listener], [], [], 0)[0] == []
+
+
+def test_a_restore_follows_no_link_that_another_project_has_put_at_a_place(server: SharedServer) -> None:
+    server.run("mkdir -p share/docs units; echo text > share/docs/file")
+    deploy(server, "../share:/mnt")
+    server.deploy("docs", {"app": service(volumes=["../share/docs:/docs"])})
+    server.night()
+    server.run(
+        'docker compose -p docs down; docker exec wiki-app-1 sh -c "rm -r /mnt/docs; ln -s $PWD/units /mnt/docs"'
+    )
+    assert "a link that a container could have made" in server.run("rm -r docs; docker backup restore --yes docs", 1)
+    assert not server.run("ls units")
+    server.run("docker backup restore --yes --folder $PWD/share/docs=$PWD/units docs")
+    assert server.run("cat units/file") == "text\n"

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 
 import pytest
 
 from engine.cli.plugins.backup.index import Deployment, Image, Index, SavedVolume
 from engine.cli.plugins.backup.paths import exclusions
+from engine.cli.plugins.backup.places import create_link
 from engine.cli.plugins.backup.plan import (
     Choices,
     Found,
@@ -177,3 +179,11 @@ def test_a_name_goes_to_the_image_that_most_projects_ran() -> None:
     ids = {"stale": "1", "wiki": "2", "shop": "2"}
     images = {name: [Image(image_id=key, names=["redis"], digest="", platform="")] for name, key in ids.items()}
     assert in_order_of_names(images) == ["wiki", "shop", "stale"]
+
+
+def test_a_link_is_not_created_behind_one_that_the_restored_data_has(tmp_path: Path) -> None:
+    (tmp_path / "host").mkdir()
+    (tmp_path / "restored").symlink_to("host")
+    with pytest.raises(CommandError, match="is a link"):
+        create_link(f"{tmp_path}/restored/plugins", "/data", {})
+    assert not list((tmp_path / "host").iterdir())

@@ -57,9 +57,9 @@ def create_empty(path: str, parents: Mapping[str, Owner], *, is_file: bool) -> N
 
 
 def create_link(path: str, target: str, parents: Mapping[str, Owner]) -> None:
-    """Create a symbolic link, unless something has its name."""
+    """Create a symbolic link at a real path, unless something has its name."""
     if not has_entry(path):
-        with _opened_folder(os.path.realpath(os.path.dirname(path)), parents) as parent:
+        with _opened_folder(os.path.dirname(path), parents) as parent:
             os.symlink(target, os.path.basename(path), dir_fd=parent)
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from engine.cli.plugins.backup.index import Deployment, Index, saved_links, saved_trees
-from engine.cli.plugins.backup.paths import innermost, moved
+from engine.cli.plugins.backup.paths import innermost, is_within, moved
 from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Category, Entry, Kind, Method
 
@@ -77,7 +77,7 @@ class Layout(NamedTuple):
     Attributes:
         shared: The paths inside the places that belong to other projects.
         unsaved: The real paths inside the places that the backup does not have, and that a restore never touches.
-        links: The target of each symbolic link that leads to a place, by the link's path.
+        links: The target of each symbolic link that leads to a place, by the link's real path.
         deployment: How to call Compose here; None if the backup has no Compose files.
         key: Stands for the backup and these destinations, so that the engine can tell a repeated restore.
         suppliers: The destinations among `places` and `shared` that come from the backup of another project, each with
@@ -133,7 +133,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     """Return the destinations. What lies in a folder moves with it. `real_path` resolves the links of this host.
 
     Raises:
-        CommandError: `--to` has no folder to move, or two places would be the same.
+        CommandError: `--to` has no folder to move, two places would be the same, or a container could have chosen one.
     """
     trees = _entries_of_places(index)
     moves = {old: new for old, new in choices.folders.items() if new}
@@ -149,13 +149,30 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
         old = innermost(path, moves)
         return moved(path, old, moves[old]) if old else path
 
+    def destination(saved_path: str) -> str:
+        """Resolve only the links of the host's owner. A container could have made those in a folder that it writes."""
+        path = relocated(saved_path)
+        folders = (relocated(folder) for folder in index.writable_folders)
+        outer = min((folder for folder in folders if is_within(path, folder)), key=len, default=path)
+        return moved(path, outer, real_path(outer))
+
     places = [
-        Place(tree, index.path_of(tree), tree.source if tree.kind is Kind.VOLUME else real_path(relocated(tree.source)))
+        Place(tree, index.path_of(tree), tree.source if tree.kind is Kind.VOLUME else destination(tree.source))
         for tree in trees
     ]
+    for place in places:
+        is_written = place.entry.kind is not Kind.VOLUME and choices.folders.get(place.entry.source) != ""
+        if is_written and (target := real_path(place.destination)) != place.destination:
+            problem = f"{place.destination} leads to {target}, through a link that a container could have made"
+            option = shlex.quote(f"{place.entry.source}={target}")
+            raise CommandError(f"{problem}. Remove that link. If you have made it yourself, use `--folder {option}`.")
     if len({place.destination for place in places}) < len(places):
         raise CommandError("Two parts of the backup would go to the same place.")
-    links = {relocated(path): relocated(target) for path, target in saved_links(index.inventory)}
+    links = {
+        os.path.join(destination(os.path.dirname(path)), os.path.basename(path)): relocated(target)
+        for path, target in saved_links(index.inventory)
+        if path not in moves
+    }
     deployment = index.deployment and replace(
         index.deployment,
         folder=relocated(index.deployment.folder),

@@ -206,15 +206,15 @@ class _Backup:
         mounted = (mount["Name"] for found in inspected for mount in found["Mounts"] if mount["Type"] == "volume")
         unsaved_volumes = {*mounted, *compose_model.external_names(model, "volumes")} - volumes.keys()
         paths = (*(tree.source for tree in trees), *(path for path, _ in saved_links(inventory)))
+        parents = {folder for path in paths for folder in folders_above(path)}
         differences = list(objects.differences(containers, services, present, plan["HeldImages"])) if services else []
         return Index(
             inventory=inventory,
             deployment=files.deployment if files else None,
             volumes=volumes,
             digests={tree.source: digest_of(tree.source) for tree in trees if tree.category is Category.PROJECT_FILE},
-            parents={
-                folder: _owner_of(folder) for folder in {folder for path in paths for folder in folders_above(path)}
-            },
+            parents={folder: _owner_of(folder) for folder in parents},
+            writable_folders=sorted(parents.intersection(plan["WritableFolders"])),
             shared={path: name for path, name in plan["OtherProjects"].items() if _is_inside_saved(inventory, path)},
             repository_paths=list(filter(None, (self._restic.repository, self._restic.cache))),
             images=objects.describe_images(client, containers, services, plan["HeldImages"]),
