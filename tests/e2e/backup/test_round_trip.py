@@ -121,6 +121,22 @@ def test_hard_links_between_places_come_back_also_across_disks(tmp_path: Path) -
         assert (tmp_path / "a/one").samefile(tmp_path / "b/two")
 
 
+def test_hard_links_between_places_keep_names_that_are_not_utf8(tmp_path: Path) -> None:
+    """restic prints U+FFFD for such a byte, and the link of that name must not be followed."""
+    with running_server(tmp_path) as server:
+        server.run("""
+            restic init; mkdir -p a b/$'\\xff' host; ln -s $PWD/host b/$'\\xef\\xbf\\xbd'
+            echo 1 > a/one; ln a/one b/$'\\xff'/one; echo 2 > a/$'\\xe9t\\xe9'; ln a/$'\\xe9t\\xe9' b/two
+            echo 3 > a/three; ln a/three b/three
+        """)
+        app = service(volumes=["../a:/a", "../b:/b"], labels={"ishmael.snapshot": "-/a,-/b"})
+        server.deploy("shop", {"app": app})
+        server.run("cd shop; docker backup; docker compose down; cd ..; mkdir lost; mv shop a b lost")
+        server.run(RESTORE)
+        assert not server.run("diff -r --no-dereference lost/a a; diff -r --no-dereference lost/b b; ls host")
+        assert (tmp_path / "a/three").samefile(tmp_path / "b/three")
+
+
 @pytest.mark.parametrize("swapped", ["pool/media/d", "pool"], ids=["inside", "above"])
 def test_a_directory_that_becomes_a_link_while_restic_reads_is_not_followed(tmp_path: Path, swapped: str) -> None:
     """A lease tells when restic opens the first file of the directory."""

@@ -22,6 +22,7 @@ from engine.lib.files import closing_fd, has_entry, is_directory, is_file, is_li
 from engine.lib.removal import temporary_folder
 
 _CROSS_DEVICE = ": invalid cross-device link"
+_REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 _NEW_FOLDER_MODE = 0o755
 
 
@@ -86,7 +87,8 @@ def write(
             raise CommandError(f"restic cannot restore {error.path}: {error.message.replace(target, '')}")
         unlinked[error.path] = first
 
-    with temporary_folder(scratch_folder, "restore-") as scratch, mount_namespace() as namespace:
+    with temporary_folder(scratch_folder, "restore-") as scratch_link, mount_namespace() as namespace:
+        scratch = os.path.realpath(scratch_link)
         target = f"{scratch}/target"
         # restic sets the attributes of the folders on its way, so it must not pass through one that is kept.
         passed = [path for path in skipped if any(is_within(inner, path) for inner in destinations)]
@@ -94,13 +96,20 @@ def write(
         for path in sorted(sources):
             _show(namespace, sources[path], target + path)
         restic.restore(namespace, snapshot_id, target, exclusions(skipped, destinations), note_hard_link)
+        # restic's errors garble names that are not UTF-8. Without the other places, it writes those files as copies.
+        garbled = {second for second, first in unlinked.items() if _REPLACEMENT in first + second}
+        for path in sorted({innermost(second, destinations) for second in garbled}):
+            others = {*skipped, *destinations} - {path}
+            restic.restore(namespace, snapshot_id, target, exclusions(others, [path]), note_hard_link)
 
         def written_at(path: str) -> str:
             outer = innermost(path, sources)
             return moved(path, outer, sources[outer]) if outer else target + path
 
         for second, first in unlinked.items():
-            _link_or_copy(written_at(first), written_at(second))
+            if second not in garbled:
+                with _without_links(written_at(first)) as existing, _without_links(written_at(second)) as new:
+                    _link_or_copy(existing, new)
         for path in destinations.keys() - folders.keys():
             if written_at(path) != destinations[path]:
                 _overwrite(written_at(path), destinations[path])
@@ -121,6 +130,8 @@ def _show(namespace: MountNamespace, folder: str, path: str) -> None:
 
 def _link_or_copy(first: str, second: str) -> None:
     folder = os.stat(os.path.dirname(second))
+    with suppress(FileNotFoundError):
+        os.unlink(second)  # A second run of restic has made a copy.
     try:
         os.link(first, second, follow_symlinks=False)
     except OSError as error:
@@ -139,6 +150,13 @@ def _overwrite(source: str, destination: str) -> None:
     ):
         copy_extents(reader, writer)
         copy_attributes(f"/proc/self/fd/{reader}", f"/proc/self/fd/{writer}", os.fstat(reader), Copy(), follow=True)
+
+
+@contextmanager
+def _without_links(path: str) -> Iterator[str]:
+    """Yield a name for a real path that stays in its folder, even if a container replaces that by a link."""
+    with _opened_folder(os.path.dirname(path), {}) as folder:
+        yield f"/proc/self/fd/{folder}/{os.path.basename(path)}"
 
 
 @contextmanager
