@@ -24,6 +24,7 @@ from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import about_companions
 
 _UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
+_GO_MODE_DIRECTORY = 1 << 31
 _JOURNAL_SUFFIXES = ("-wal", ".wal", "-journal")
 
 
@@ -102,6 +103,8 @@ class MountChecks:
             now = await self._paths.resolve(source)
             if redirect := find_redirect(source, now, earlier, writers_of_host(views)):
                 return redirect.message, ""
+        if await self._has_become_special_file(entry, mount, state):
+            return f"the folder {mount.source} of {state.name} was replaced by a pipe or a socket", "Move it back."
         if not state.has_been_started or not _is_checked(inventory, entry, mount):
             return None
         restart = f"run `docker restart {state.name}`"
@@ -130,6 +133,14 @@ class MountChecks:
                 f"Once, {restart}.",
             )
         return None
+
+    async def _has_become_special_file(self, entry: Entry, mount: Mount, state: ContainerState) -> bool:
+        """Return whether a running container has a folder at a source that now counts as no data."""
+        if not (entry.category is Category.NO_DATA and entry.kind is Kind.FILE and state.alive):
+            return False
+        if await self._processes.mount_change(state.pid, mount.path, entry.source, ()) is MountChange.NONE:
+            return False
+        return bool((await self._container_files.stat(state.container_id, mount.path)).mode & _GO_MODE_DIRECTORY)
 
     async def _writes_former_file(self, change: MountChange, mount: Mount, state: ContainerState) -> bool:
         """Return whether a container has a single file that is no longer on the host, and has changed it in this run.

@@ -108,3 +108,11 @@ def test_a_restore_follows_no_link_that_another_project_has_put_at_a_place(serve
     assert not server.run("ls units")
     server.run("docker backup restore --yes --folder $PWD/share/docs=$PWD/units docs")
     assert server.run("cat units/file") == "text\n"
+
+
+def test_a_pipe_in_place_of_the_folder_of_another_project_fails_its_backup(server: SharedServer) -> None:
+    server.run("mkdir -p share/docs; echo text > share/docs/file")
+    deploy(server, "../share:/mnt")
+    server.deploy("docs", {"app": service(volumes=["../share/docs:/docs"])})
+    server.run("docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; mkfifo /mnt/docs'")
+    assert "was replaced by a pipe" in server.run("docker backup --all", 1)
