@@ -31,6 +31,7 @@ CASES = {
     "it listens late": (WEB, {"listens": {80: TIMEOUT_S - 3}}, ""),
     "it listens too late": (WEB, {"listens": {80: SLOW_S}}, "--retry --timeout"),
     "its start period covers that": (WEB, {"listens": {80: SLOW_S}, "is_healthy": True, "start_period_s": SLOW_S}, ""),
+    "its start period is a year": (PLAIN, {"is_healthy": False, "start_period_s": 365 * 86_400}, "is not healthy"),
     "its first health check comes late": (PLAIN, {"is_healthy": True, "interval_s": SLOW_S}, ""),
     "its port moves": (WEB, {"published": (81,), "listens": {81: 0}}, ""),
     "its port moves, and it is silent": (WEB, {"published": (81,), "listens": {}}, "does not listen on any port"),
