@@ -15,7 +15,7 @@ from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJE
 from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.path_info import Zone
-from engine.aggregates.values.volume.resolved_path import ResolvedPath, Symlink
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import CopySize, SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
@@ -34,13 +34,12 @@ from engine.formats.project.inventory import (
 )
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat.units import human_size
-from engine.lib.printable import printable
 from engine.operations.project.mount_checks import MountChecks
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
 from engine.planning.project.mounts import ForeignPlace, mounts_of, places_of_other_projects, volume_named
-from engine.planning.project.redirects import bind_source, escaping_link, writers_of_host
+from engine.planning.project.redirects import bind_source, doubt_about
 from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
 from engine.planning.snapshot import has_own_files, no_snapshots_of, normalized
@@ -379,11 +378,9 @@ class _SourceFinder:
         The start of a container records where its binds lead. Nothing does that for an env file, for example.
         """
         for source, found in self.sources.items():
-            links = [Symlink(*link) for link in found.links.items()]
             has_container = any(mount.container_id for mount in found.mounts)
-            if not has_container and (escape := escaping_link(links, writers_of_host(views))):
-                problem = f"container {escape[1]} could have made the link {escape[0].path} that leads there"
-                self.sources[source] = found._replace(doubtful_link=printable(problem))
+            if not has_container and (doubt := doubt_about(found.links, views)):
+                self.sources[source] = found._replace(doubtful_link=f"{doubt} that leads there")
 
     async def add_excluded(self, value: str) -> list[str]:
         """Return the sources that a value of `--exclude` names, and add it if it is none of them."""

@@ -21,6 +21,7 @@ from engine.operations.upgrade.rehearsal import RollbackRehearsal
 from engine.operations.upgrade.sessions import Assignment
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.project.inventory import data_of
+from engine.planning.project.redirects import doubt_about
 from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.check import EXTENSION_S_MAX
@@ -84,6 +85,11 @@ class UpgradePlanner:
             return f"the containers of {listed(services)} have other settings than its files"
         if services := run.plan.with_other_local_images():
             return f"a new image of {listed(services)} was built or loaded, but not deployed"
+        deployed = {service_name(state.config.labels) for state in run.plan.containers}
+        for entry in run.survey.inventory:  # No start has recorded where the binds of a pruned job have led.
+            is_unchecked = any(mount.service not in deployed for mount in entry.mounts)
+            if is_unchecked and (doubt := doubt_about(entry.links, self._store.views)):
+                return f"{doubt}, which a service without a container would mount"
         if replaced := await self._surveyor.find_replaced_file(run.survey):
             path, container = replaced
             return f"{path} was edited, and {container} has the former file until `docker restart {container}`"

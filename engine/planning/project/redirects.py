@@ -8,7 +8,7 @@ and the next one is compared with that.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.catalog import CONTAINER
@@ -78,6 +78,15 @@ def escaping_link(links: Sequence[Symlink], writers: Iterable[Writer]) -> tuple[
             if writer.can_write(posixpath.dirname(link.path)) and not writer.can_write(link.target):
                 return link, writer.name
     return None
+
+
+def doubt_about(links: Mapping[str, str], views: Views) -> str:
+    """Return why a container may have chosen where a path leads, as a clause; or "".
+
+    `links` has the target of each symbolic link on the way, by the link's path.
+    """
+    escape = escaping_link([Symlink(*link) for link in links.items()], writers_of_host(views))
+    return printable(f"container {escape[1]} could have made the link {escape[0].path}") if escape else ""
 
 
 def bind_source(point: MountPoint, views: Views) -> str:
