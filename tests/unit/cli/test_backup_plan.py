@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import Mapping
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
 from engine.cli.plugins.backup.index import Deployment, Image, Index, SavedVolume
 from engine.cli.plugins.backup.paths import exclusions
-from engine.cli.plugins.backup.places import create_link
+from engine.cli.plugins.backup.places import create_link, is_free, write
 from engine.cli.plugins.backup.plan import (
     Choices,
     Found,
@@ -187,3 +190,27 @@ def test_a_link_is_not_created_behind_one_that_the_restored_data_has(tmp_path: P
     with pytest.raises(CommandError, match="is a link"):
         create_link(f"{tmp_path}/restored/plugins", "/data", {})
     assert not list((tmp_path / "host").iterdir())
+
+
+def test_deeply_nested_empty_folders_are_free(tmp_path: Path) -> None:
+    subprocess.run(["mkdir", "-p", "d/" * 1500], cwd=tmp_path, check=True)
+    try:
+        assert is_free(str(tmp_path), ())
+    finally:
+        subprocess.run(["rm", "-r", tmp_path / "d"], check=True)
+
+
+def test_a_single_file_is_not_written_behind_a_link_that_has_appeared_meanwhile(tmp_path: Path) -> None:
+    for folder in ("data", "host"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "file").write_text(folder)
+
+    def restore(_namespace: object, _snapshot: str, target: str, *_: object) -> None:
+        os.mkdir(target)
+        Path(target, "saved").write_text("restored")
+        (tmp_path / "data").rename(tmp_path / "moved")
+        (tmp_path / "data").symlink_to("host")
+
+    with patch("engine.cli.plugins.backup.places.mount_namespace"), pytest.raises(CommandError, match="is a link"):
+        write(Mock(restore=restore), "1", {"/saved": f"{tmp_path}/data/file"}, (), str(tmp_path))
+    assert (tmp_path / "host/file").read_text() == "host"

@@ -42,10 +42,12 @@ def is_free(path: str, others: Collection[str]) -> bool:
 
 
 def _has_no_files(folder: str, others: Collection[str]) -> bool:
-    if is_link(folder) or not is_directory(folder):
-        return False
-    paths = (f"{folder}/{name}" for name in names_in(folder))
-    return all(path in others or _has_no_files(path, others) for path in paths)
+    pending = [folder]
+    while pending:
+        if is_link(path := pending.pop()) or not is_directory(path):
+            return False
+        pending += (inner for name in names_in(path) if (inner := f"{path}/{name}") not in others)
+    return True
 
 
 def create_empty(path: str, parents: Mapping[str, Owner], *, is_file: bool) -> None:
@@ -112,8 +114,9 @@ def write(
                     _link_or_copy(existing, new)
         for path in destinations.keys() - folders.keys():
             if written_at(path) != destinations[path]:
-                _overwrite(written_at(path), destinations[path])
-                os.unlink(written_at(path))
+                with _without_links(written_at(path)) as restored, _without_links(destinations[path]) as destination:
+                    _overwrite(restored, destination)
+                    os.unlink(restored)
 
 
 def _new_folder(path: str) -> str:
