@@ -31,6 +31,8 @@ PROJECT_OPTIONS = (
 LOCAL_FILES_ONLY = {"COMPOSE_EXPERIMENTAL_GIT_REMOTE": "false", "COMPOSE_EXPERIMENTAL_OCI_REMOTE": "false"}
 """Turns off `include` from a server. Its address can contain variables, and so send out what Compose can read."""
 _ALL_SERVICES = ("--profile", "*", "config", "--no-consistency", "--services")
+_LIMITS = ("timeout", "--signal=KILL", str(LIMIT_S), "prlimit", f"--data={LIMIT_BYTES}")
+"""For files that may have become a pipe, or a link to `/dev/zero`. `timeout` also kills the CLI's plugin."""
 _UNSET = ("variable is not set", "required variable")
 _YAML_ESCAPES = {code: f"\\u{code:04x}" for code in (*range(0x7F, 0xA0), 0x2028, 0x2029, 0xFEFF, 0xFFFE, 0xFFFF)}
 _HOOK_FAILED = " hook exited with status "
@@ -140,6 +142,10 @@ class Compose:
         """Return the project as Compose understands it."""
         return json.loads(self._output([*self._options, "config", "--format", "json"]))
 
+    def limited_model(self) -> Any:
+        """Like `model`, with limits on time and memory, for files that a container may have written."""
+        return json.loads(self._output([*self._options, "config", "--format", "json"], limits=_LIMITS))
+
     def model_with_env_files(self) -> Any:
         """Like `model`, but services have their `env_file`; None if Compose cannot print that.
 
@@ -190,8 +196,8 @@ class Compose:
             lines = self._output(words, resolved).splitlines()
         return {service: digest for service, _, digest in (line.partition(" ") for line in lines)}
 
-    def _output(self, words: Sequence[str], text: str = "") -> str:
-        command = [*self._client.docker, "compose", *words]
+    def _output(self, words: Sequence[str], text: str = "", limits: Sequence[str] = ()) -> str:
+        command = [*limits, *self._client.docker, "compose", *words]
         done = subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=False)
         if done.returncode:  # Compose has printed the reason. It is not recorded, because it may quote secrets.
             raise CommandError(f"`docker compose config` has failed with exit code {done.returncode}.")
@@ -247,10 +253,8 @@ def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> t
     compose = Compose(client, arguments)
 
     def read(*words: str) -> subprocess.CompletedProcess[str]:
-        """One of the files may have become a pipe, or a link to `/dev/zero`. `timeout` also kills the CLI's plugin."""
-        limits = ["timeout", "--signal=KILL", str(LIMIT_S), "prlimit", f"--data={LIMIT_BYTES}"]
         return subprocess.run(
-            [*limits, *compose.command(*words)],
+            [*_LIMITS, *compose.command(*words)],
             input="",
             capture_output=True,
             text=True,

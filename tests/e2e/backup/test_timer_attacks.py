@@ -116,3 +116,13 @@ def test_a_pipe_in_place_of_the_folder_of_another_project_fails_its_backup(serve
     server.deploy("docs", {"app": service(volumes=["../share/docs:/docs"])})
     server.run("docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; mkfifo /mnt/docs'")
     assert "was replaced by a pipe" in server.run("docker backup --all", 1)
+
+
+def test_an_env_file_without_an_end_does_not_hold_up_the_restore_of_other_projects(server: SharedServer) -> None:
+    deploy(server, ".:/mnt")
+    server.deploy("zoo", {"app": service()})
+    server.run("docker exec wiki-app-1 ln -s /dev/zero /mnt/.env")
+    server.night()
+    server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo")
+    output = server.run("docker backup restore --all --yes", 1)
+    assert "zoo && docker compose" in output and "wiki are restored, but do not start it yet" in output

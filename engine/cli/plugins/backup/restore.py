@@ -372,9 +372,9 @@ class Restore:
                 _environment(environment),
             ):
                 home = os.environ.get("HOME", "")
-                model = compose_of(self._client, "", deployment).model()
+                model = compose_of(self._client, "", deployment).limited_model()
                 if needs_name := model["name"] != self._project:
-                    model = compose_of(self._client, self._project, deployment).model()
+                    model = compose_of(self._client, self._project, deployment).limited_model()
             found = list(mismatches(self.index.inventory, restored, model, self._resolve))
             other_home = next(filter(None, (mismatch.home_of_data(home) for mismatch in found)), "")
             problems = [mismatch.describe(home, has_moved=bool(self._choices.to)) for mismatch in found]
