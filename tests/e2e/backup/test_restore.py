@@ -253,3 +253,10 @@ def test_a_system_file_that_the_new_host_lacks_is_named_before_the_start(tmp_pat
             assert "/usr/local/etc/app.conf. Create that file" in server.run(RESTORE, 1)
         finally:
             server.run("umount /usr/local/etc")
+
+
+def test_a_plain_container_with_the_label_of_the_project_does_not_prevent_its_restore(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.deploy("shop", {"app": service()})
+        server.run("restic init; cd shop; docker backup; docker compose down; cd ..; mv shop lost")
+        server.run(f"docker create --label com.docker.compose.project=shop busybox; {RESTORE}")

@@ -140,10 +140,14 @@ class Restore:
                 del claimed[taken]
         found |= {place.destination: self._examine(place, others, claimed) for place in layout.places}
         plan = plan_restore(layout, self._choices, found)
-        if claimed is None and containers_with(self._client, f"{COMPOSE}project={self._project}"):
+        if claimed is None and self._containers():
             remedy = f"Remove it first, with `docker compose -p {self._project} down`"
             return plan._replace(refusals=[f"The project {self._project} exists. {remedy}.", *plan.refusals])
         return plan
+
+    def _containers(self) -> list[Any]:
+        """Return the rows of those that Compose has created. Others can have the project's label from their image."""
+        return containers_with(self._client, f"{COMPOSE}project={self._project}", f"{COMPOSE}oneoff")
 
     def was_finished(self) -> bool:
         """Return whether the project's last restore was this one, and has finished."""
@@ -306,8 +310,7 @@ class Restore:
         return missing
 
     def _create_placeholders(self) -> None:
-        rows: list[Any] = containers_with(self._client, f"{COMPOSE}project={self._project}")
-        existing = {row["Names"][0].removeprefix("/") for row in rows}
+        existing = {row["Names"][0].removeprefix("/") for row in self._containers()}
         for container in self.index.containers:
             if container.anonymous and container.name not in existing:
                 objects.create_placeholder(
