@@ -190,7 +190,8 @@ class Compose:
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as override:
             json.dump({"services": overrides}, override)
             override.flush()
-            files = ["-f", "-", *(("-f", override.name) if overrides else ())]
+            # The variables are resolved already, and `.env` may have become a pipe since.
+            files = ["--env-file", os.devnull, "-f", "-", *(("-f", override.name) if overrides else ())]
             # That output lacks the services of inactive profiles, which an optional dependency may still name.
             words = ["-p", name, *files, "--profile", "*", "config", "--no-consistency", "--hash", "*"]
             lines = self._output(words, resolved).splitlines()
