@@ -14,29 +14,43 @@ from pathlib import Path
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose, compose_options
-from engine.cli.plugins.projects import COMPOSE, absolute, folder_of, service_containers
+from engine.cli.plugins.projects import COMPOSE, absolute, folder_of, projects_in_folder, service_containers
 from engine.lib.files import is_file
 
 _FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _OVERRIDE_NAMES = tuple(f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml"))
 
 
-def check_same_files(client: Client, compose: Compose, arguments: Namespace, project: str) -> None:
-    """Raise CommandError if a run without `-f` does not read an existing file of the project's newest container."""
-    if arguments.file:
+def check_same_deployment(client: Client, compose: Compose, arguments: Namespace, project: str) -> None:
+    """Raise CommandError if a run seems to be for another project, or lacks a file of the newest container."""
+    if not (rows := service_containers(client, project)):
         return
-    rows = service_containers(client, project)
-    labels = max(rows, key=lambda row: row["Created"])["Labels"] if rows else {}
+    labels = max(rows, key=lambda row: row["Created"])["Labels"]
     former_folder, folder = labels.get(f"{COMPOSE}project.working_dir", "/"), folder_of(arguments)
+    is_elsewhere = os.path.realpath(former_folder) != os.path.realpath(folder)
+    if is_elsewhere and not arguments.project_name:
+        own = projects_in_folder(client, arguments)
+        if own and project not in own:
+            raise CommandError(
+                f"This folder has the project {own[0]}, but its files now name {project}, which was deployed from "
+                f"{former_folder}. Name the project that you mean with `-p`."
+            )
 
     def labelled(label: str) -> list[str]:
         """Return the files of a label that exist. They may have moved together with the project's folder."""
         paths = filter(None, labels.get(f"{COMPOSE}project.{label}", "").split(","))
-        return _existing(
-            path if is_file(path) else path.replace(f"{former_folder}/", f"{folder}/", 1) for path in paths
-        )
+        old, new = f"{former_folder}/", f"{folder}/"
+        return _existing(path if _existing([path]) else path.replace(old, new, 1) for path in paths)
 
-    files, env_files = labelled("config_files"), labelled("environment_file")
+    _check_same_files(compose, arguments, project, labelled("config_files"), labelled("environment_file"))
+
+
+def _check_same_files(
+    compose: Compose, arguments: Namespace, project: str, files: Sequence[str], env_files: Sequence[str]
+) -> None:
+    """Raise CommandError if a run does not read one of these files. With `-f`, the user has chosen that."""
+    if arguments.file:
+        return
     files_of_run = _compose_files(compose, arguments) if files or env_files else []
     read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))
     if unread := [path for path in (*files, *env_files) if os.path.realpath(path) not in read]:

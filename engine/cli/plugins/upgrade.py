@@ -24,7 +24,7 @@ from engine.cli.plugins.backup.objects import id_of_image
 from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
-from engine.cli.plugins.compose_files import check_same_files, invocation_of
+from engine.cli.plugins.compose_files import check_same_deployment, invocation_of
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
 from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder, service_containers
@@ -242,7 +242,7 @@ def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) 
     model = compose.model()
     if model["name"] != name:
         raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
-    check_same_files(client, compose, arguments, name)
+    check_same_deployment(client, compose, arguments, name)
     deployments = recorded_deployments(client, service_containers(client, name))
     invocation = invocation_of(compose, arguments, (path for found in deployments for path in found.files))
     inactive = compose.inactive_services(model)

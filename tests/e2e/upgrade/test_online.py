@@ -1,0 +1,35 @@
+"""`docker upgrade --online` says 0 only if the server runs the release that a job of CI has copied."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.upgrade.shared_host import SharedHost, shared_host
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+DEPLOY = ("upgrade", "--online", "--pull", "missing", "-f", "compose.yaml")
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[SharedHost]:
+    with shared_host(tmp_path, "--upgrade-observation=1") as host:
+        yield host
+
+
+def start(host: SharedHost, folder: str = "shop", **settings: object) -> None:
+    host.write(f"{folder}/compose.yaml", {"services": {"app": host.service(**settings)}})
+    host.run(folder, "compose", "up", "-d")
+
+
+def test_a_folder_whose_files_have_lost_their_name_does_not_deploy_another_project(host: SharedHost) -> None:
+    start(host)
+    host.write("staging/shop/.env", "COMPOSE_PROJECT_NAME=staging")
+    start(host, "staging/shop", environment=["STAGE=staging"])
+    host.write("staging/shop/.env", "TAG=2")
+    starts = host.starts()
+    assert "This folder has the project staging" in host.run("staging/shop", *DEPLOY, code=1)
+    host.run("staging/shop", *DEPLOY, "-p", "staging")
+    assert host.starts() == starts
