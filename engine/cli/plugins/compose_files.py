@@ -48,8 +48,16 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
 def _check_same_files(
     compose: Compose, arguments: Namespace, project: str, files: Sequence[str], env_files: Sequence[str]
 ) -> None:
-    """Raise CommandError if a run does not read one of these files. With `-f`, the user has chosen that."""
+    """Raise CommandError if a run does not read one of these files. With `-f`, the user has chosen that.
+
+    But nobody has named an override that Compose has found by itself, and nobody reads the output of a job of CI.
+    """
     if arguments.file:
+        named = {os.path.basename(path) for path in arguments.file}
+        overrides = (path for path in files if os.path.basename(path) in set(_OVERRIDE_NAMES) - named)
+        if arguments.online and (override := next(overrides, "")):
+            problem = f"{project} was deployed with {override}, which `-f` keeps Compose from reading"
+            raise CommandError(f"{problem}. Add `-f {shlex.quote(override)}`, or remove that file.")
         return
     files_of_run = _compose_files(compose, arguments) if files or env_files else []
     read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))

@@ -33,3 +33,12 @@ def test_a_folder_whose_files_have_lost_their_name_does_not_deploy_another_proje
     assert "This folder has the project staging" in host.run("staging/shop", *DEPLOY, code=1)
     host.run("staging/shop", *DEPLOY, "-p", "staging")
     assert host.starts() == starts
+
+
+def test_an_override_of_the_server_is_not_dropped(host: SharedHost) -> None:
+    host.write("shop/compose.override.yaml", {"services": {"app": {"environment": ["DURABLE=yes"]}}})
+    start(host)
+    starts = host.starts()
+    assert f"Add `-f {host.root}/shop/compose.override.yaml`" in host.run("shop", *DEPLOY, code=1)
+    host.run("shop", *DEPLOY, "-f", "compose.override.yaml")
+    assert host.starts() == starts
