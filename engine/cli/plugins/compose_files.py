@@ -118,4 +118,5 @@ def _default_files(start: Path) -> list[str]:
 
 
 def _existing(paths: Iterable[str]) -> list[str]:
-    return list(filter(is_file, paths))
+    """Pass over the paths that this user cannot reach. Those in labels may be another user's, or another host's."""
+    return [path for path in paths if os.access(path, os.F_OK) and is_file(path)]

@@ -243,8 +243,11 @@ def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) 
     if model["name"] != name:
         raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
     check_same_deployment(client, compose, arguments, name)
-    deployments = recorded_deployments(client, service_containers(client, name))
-    invocation = invocation_of(compose, arguments, (path for found in deployments for path in found.files))
+    deployed_files = []
+    with suppress(PermissionError):  # Another user has deployed the project.
+        deployments = recorded_deployments(client, service_containers(client, name))
+        deployed_files = [path for deployment in deployments for path in deployment.files]
+    invocation = invocation_of(compose, arguments, deployed_files)
     inactive = compose.inactive_services(model)
     frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
     return _Run(client, frozen, arguments, invocation, is_repeated=False)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.upgrade.shared_host import SharedHost, shared_host
+from tests.support.upgrade.shared_host import ALICE, SharedHost, shared_host
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 DEPLOY = ("upgrade", "--online", "--pull", "missing", "-f", "compose.yaml")
@@ -42,3 +42,11 @@ def test_an_override_of_the_server_is_not_dropped(host: SharedHost) -> None:
     assert f"Add `-f {host.root}/shop/compose.override.yaml`" in host.run("shop", *DEPLOY, code=1)
     host.run("shop", *DEPLOY, "-f", "compose.override.yaml")
     assert host.starts() == starts
+
+
+def test_a_project_that_was_started_in_a_folder_of_root_is_deployed_by_another_user(host: SharedHost) -> None:
+    start(host, "private/shop")
+    (host.root / "private").chmod(0o700)
+    host.write("shop/compose.yaml", {"services": {"app": host.service(environment=["RELEASE=2"])}})
+    host.run("shop", "upgrade", "--online", uid=ALICE)
+    assert "RELEASE=2" in host.inspect("shop")["Config"]["Env"]
