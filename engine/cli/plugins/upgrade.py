@@ -66,6 +66,7 @@ class _Run:
         self.name: str = self._model["name"]
         self.has_begun = False
         self._is_applied = False
+        self._failed_pulls: dict[str, str] = {}
 
     def upgrade(self, lock_id: str) -> Any:
         """Return the outcome."""
@@ -83,7 +84,8 @@ class _Run:
             for image, error in preview["Errors"].items():
                 say(f"{image}: {error}")
             if not arguments.dry_run:
-                request["FailedPulls"] = _errors_by_service(request, preview["Errors"]) | self._pull(preview["Pulls"])
+                self._failed_pulls |= _errors_by_service(request, preview["Errors"]) | self._pull(preview["Pulls"])
+        request["FailedPulls"] = self._failed_pulls
         try:
             return self._follow(request)
         except (ConnectionLostError, KeyboardInterrupt) as error:
@@ -159,9 +161,12 @@ class _Run:
                 if name not in missing:
                     unbuilt.append(name)
                     continue
-                is_pullable = may_pull and "image" in service and service.get("pull_policy") != "never"
-                if is_pullable and not self._pull_image(service["image"], service.get("platform", "")):
-                    continue
+                if may_pull and "image" in service and service.get("pull_policy") != "never":
+                    if not (error := self._pull_image(service["image"], service.get("platform", ""))):
+                        continue
+                    if self._arguments.online:  # CI has pushed that image, and the sources here may be months old.
+                        self._failed_pulls[name] = error
+                        continue
             wanted.append(name)
         if unbuilt:
             say(f"Not built again, because that needs --build: {', '.join(unbuilt)}.")

@@ -50,3 +50,13 @@ def test_a_project_that_was_started_in_a_folder_of_root_is_deployed_by_another_u
     host.write("shop/compose.yaml", {"services": {"app": host.service(environment=["RELEASE=2"])}})
     host.run("shop", "upgrade", "--online", uid=ALICE)
     assert "RELEASE=2" in host.inspect("shop")["Config"]["Env"]
+
+
+def test_a_failed_pull_does_not_build_old_sources_under_the_new_tag(host: SharedHost) -> None:
+    host.write("shop/Dockerfile", f"FROM {host.image}")
+    start(host, build=".")
+    host.write("shop/compose.yaml", {"services": {"app": host.service(image=f"{host.image}:2", build=".")}})
+    assert "the pull of app has failed" in host.run("shop", *DEPLOY, code=1)
+    host.publish("2", tag="2")
+    host.run("shop", *DEPLOY)
+    assert host.version("shop") == "2"
