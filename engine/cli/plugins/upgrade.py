@@ -114,7 +114,7 @@ class _Run:
         )
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
         if arguments.pull == "missing":
-            for service in wanted.values():
+            for service in (wanted[name] for name in wanted if services[name].get("pull_policy") != "always"):
                 service |= {"Refreshed": [], "Required": [*service["Refreshed"], *service["Required"]]}
         return {
             "Services": wanted,

@@ -60,3 +60,10 @@ def test_a_failed_pull_does_not_build_old_sources_under_the_new_tag(host: Shared
     host.publish("2", tag="2")
     host.run("shop", *DEPLOY)
     assert host.version("shop") == "2"
+
+
+def test_a_service_that_is_always_pulled_gets_its_new_image(host: SharedHost) -> None:
+    start(host, pull_policy="always")
+    host.publish("2")
+    host.run("shop", *DEPLOY)
+    assert host.version("shop") == "2"
