@@ -26,12 +26,17 @@ class UpgradeRecords:
         record = self.get(project)
         return record is not None and record.model_digest == await self._digest(request)
 
-    async def record(self, project: str, request: UpgradeRequest, outcome: Outcome, cause: Cause) -> None:
+    async def record(
+        self, project: str, request: UpgradeRequest, outcome: Outcome, cause: Cause, *, has_upgraded: bool
+    ) -> None:
         """Record a person's run if it has deployed the whole project.
 
-        A run with `--online` is recorded whatever its result, because its record only keeps the timer away.
+        A run with `--online` is recorded whatever its result, because its record only keeps the timer away. A run
+        that has found nothing to upgrade leaves that record, or the timer could take a customer's writes back.
         """
         if request.invocation is None or request.is_repeated or request.dry_run:
+            return
+        if (former := self.get(project)) is not None and former.is_online and not (request.online or has_upgraded):
             return
         if request.online or (not request.only and is_complete_but_for_held(outcome)):
             record = UpgradeRecord(

@@ -152,8 +152,10 @@ class UpgradeRuns:
         """
         lock = self.locks.renew(project, request.lock) if request.lock else None
         try:
+            count = self._store.log.state(UPGRADE, project).count
             outcome = await self._run(project, request, lock, send, cause)
-            await self.records.record(project, request, outcome, cause)
+            has_upgraded = self._store.log.state(UPGRADE, project).count > count
+            await self.records.record(project, request, outcome, cause, has_upgraded=has_upgraded)
         finally:
             if lock is not None:
                 self.locks.release(project, lock)

@@ -67,3 +67,13 @@ def test_a_service_that_is_always_pulled_gets_its_new_image(host: SharedHost) ->
     host.publish("2")
     host.run("shop", *DEPLOY)
     assert host.version("shop") == "2"
+
+
+def test_a_run_that_changes_nothing_does_not_hand_the_project_to_the_timer(host: SharedHost) -> None:
+    start(host)
+    host.run("shop", *DEPLOY)
+    host.run("shop", "upgrade")
+    host.publish("2")
+    assert "shop is not covered" in host.night()
+    host.run("shop", "upgrade")
+    assert "shop is up to date" in host.night()
