@@ -172,8 +172,11 @@ class ProcessTable(Protocol):
         """
         ...
 
-    async def listening_ports(self, pids: Sequence[int]) -> frozenset[int]:
-        """Return the TCP ports on which the processes of one container listen. Raises DriverError."""
+    async def listening_ports(self, pids: Sequence[int], *, with_loopback: bool) -> frozenset[int]:
+        """Return the TCP ports on which the processes of one container listen. Raises DriverError.
+
+        Without `with_loopback`, a socket on an address such as 127.0.0.1 does not count.
+        """
         ...
 
     async def signal_behind_shell(self, first_pid: int, pids: Sequence[int], signal: int) -> None:

@@ -79,7 +79,9 @@ class ProjectObserver:
     async def _ports_of(self, state: ContainerState) -> frozenset[int]:
         if state.alive:
             with suppress(DriverError):  # It has just exited.
-                return await self._processes.listening_ports(await self._meter.processes(state.container_id))
+                pids = await self._meter.processes(state.container_id)
+                is_shared = state.host.network_mode.partition(":")[0] in ("host", "container")
+                return await self._processes.listening_ports(pids, with_loopback=is_shared)
         return frozenset()
 
     async def members(self, project: str) -> tuple[Member, ...]:

@@ -77,3 +77,11 @@ def test_a_run_that_changes_nothing_does_not_hand_the_project_to_the_timer(host:
     assert "shop is not covered" in host.night()
     host.run("shop", "upgrade")
     assert "shop is up to date" in host.night()
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "[::ffff:127.0.0.1]"])
+def test_a_release_that_listens_only_on_loopback_is_rolled_back(host: SharedHost, address: str) -> None:
+    start(host, command="httpd -f -p 80", expose=[80])
+    release = host.service(command=f"httpd -f -p {address}:80", expose=[80])
+    host.write("shop/compose.yaml", {"services": {"app": release}})
+    assert "does not listen" in host.run("shop", *DEPLOY, "--timeout", "3s", code=3)

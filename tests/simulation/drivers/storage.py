@@ -302,7 +302,7 @@ class SimulatedProcessTable(Part):
     async def signal_behind_shell(self, first_pid: int, pids: Sequence[int], signal: int) -> None:
         """No simulated process is a shell."""
 
-    async def listening_ports(self, pids: Sequence[int]) -> frozenset[int]:
+    async def listening_ports(self, pids: Sequence[int], *, with_loopback: bool) -> frozenset[int]:
         processes = filter(None, map(self.machine.processes.get, pids))
         now = trio.current_time()
         return frozenset(

@@ -11,6 +11,7 @@ import ipaddress
 import os
 import stat
 import subprocess
+import sys
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
@@ -65,9 +66,9 @@ class ProcessTable:
                     return PortUser(address=f"{host}:{port}", program=printable(program))
         return None
 
-    async def listening_ports(self, pids: Sequence[int]) -> frozenset[int]:
+    async def listening_ports(self, pids: Sequence[int], *, with_loopback: bool) -> frozenset[int]:
         try:
-            return await trio.to_thread.run_sync(_listening_ports, pids, limiter=self._listings)
+            return await trio.to_thread.run_sync(_listening_ports, pids, with_loopback, limiter=self._listings)
         except OSError as error:
             raise DriverError("list ports", f"cannot list the sockets of a container: {error}") from error
 
@@ -156,9 +157,9 @@ def _mount_change(pid: int, destination: str, source: str, others: Collection[st
     return MountChange.DELETED if roots[-1].endswith("//deleted") else MountChange.MOVED
 
 
-def _listening_ports(pids: Sequence[int]) -> frozenset[int]:
+def _listening_ports(pids: Sequence[int], with_loopback: bool) -> frozenset[int]:
     """Other containers or the host may share the network namespace, so only sockets that a process has open count."""
-    unclaimed = next(filter(None, map(_listeners_seen_by, pids[:_NAMESPACE_PROBES_MAX])), {})
+    unclaimed = next(filter(None, (_listeners_seen_by(pid, with_loopback) for pid in pids[:_NAMESPACE_PROBES_MAX])), {})
     ports: set[int] = set()
     for pid in pids:
         if not unclaimed:
@@ -168,15 +169,25 @@ def _listening_ports(pids: Sequence[int]) -> frozenset[int]:
     return frozenset(ports)
 
 
-def _listeners_seen_by(pid: int) -> dict[str, int]:
+def _listeners_seen_by(pid: int, with_loopback: bool) -> dict[str, int]:
     """Return the port of each listening socket in a process's network namespace, by a name like `socket:[4711]`."""
     listeners = {}
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/{pid}/net/{table}") as lines:
             rows = (line.split() for line in islice(lines, 1, _LISTENERS_MAX))
             for row in takewhile(lambda row: row[3] == _TCP_LISTEN, rows):  # The kernel lists the listeners first.
-                listeners[f"socket:[{row[9]}]"] = int(row[1].rpartition(":")[2], 16)
+                address, _, port = row[1].partition(":")
+                if with_loopback or not _is_loopback(address):
+                    listeners[f"socket:[{row[9]}]"] = int(port, 16)
     return listeners
+
+
+def _is_loopback(digits: str) -> bool:
+    """Judge an address of /proc/net/tcp, which consists of words of 32 bits in the host's byte order."""
+    words = (int(digits[start : start + 8], 16).to_bytes(4, sys.byteorder) for start in range(0, len(digits), 8))
+    address = ipaddress.ip_address(b"".join(words))
+    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
+    return (mapped or address).is_loopback
 
 
 def _files_in_use(pid: int) -> Iterator[str]:
