@@ -112,7 +112,7 @@ class Shop:
         self._images |= dict.fromkeys(variables or ("WEB", "WORKER"), image)
         settings = self._images | {"FOLDER": f"{self._folder}/server/shop"}
         (self._checkout / ".env").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-        subprocess.run(["rsync", "-a", "./", "server:shop"], cwd=self._checkout, env=self._runner, check=True)
+        subprocess.run(["rsync", "-ac", "./", "server:shop"], cwd=self._checkout, env=self._runner, check=True)
 
     def running(self, service: str) -> str:
         return str(self.engine.json(f"/containers/shop-{service}-1/json")["Config"]["Image"])

@@ -19,11 +19,13 @@ from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError, Rejected
 from engine.operations.container.files import ContainerFiles
 from engine.planning.project.inventory import data_of
+from engine.planning.project.mounts import ReplacedSource
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import about_companions
 
 _UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
+_REPLACED = (MountChange.DELETED, MountChange.MOVED)
 _GO_MODE_DIRECTORY = 1 << 31
 _JOURNAL_SUFFIXES = ("-wal", ".wal", "-journal")
 
@@ -58,18 +60,23 @@ class MountChecks:
                     break
         return found
 
-    async def find_replaced_file(self, inventory: Inventory) -> tuple[str, str] | None:
-        """Return a single file that was replaced since a running container has bound it, and that container's name."""
+    async def replaced_sources(self, inventory: Inventory) -> list[ReplacedSource]:
+        """Return the files and folders of which a running container has a former one, as after an edit or an rsync."""
+        found = []
         for entry in inventory:
-            if entry.kind is not Kind.FILE or entry.category in _UNCHECKED or entry.obstacle is not None:
+            if entry.kind is Kind.VOLUME or entry.category in _UNCHECKED or entry.obstacle is not None:
                 continue
             for mount in entry.mounts:
                 state = self._store.views.containers.get(mount.container_id)
-                if state is not None and state.alive:
-                    change = await self._processes.mount_change(state.pid, mount.path, entry.source, ())
-                    if change in (MountChange.DELETED, MountChange.MOVED):
-                        return mount.source, state.name
-        return None
+                if state is not None and state.alive and await self._change_of(entry, mount, state) in _REPLACED:
+                    found.append(ReplacedSource(mount.source, mount.service, state.name))
+        return found
+
+    async def _change_of(self, entry: Entry, mount: Mount, state: ContainerState) -> MountChange:
+        subpath = next(point.subpath for point in state.mounts if point.destination == mount.path)
+        path = posixpath.join(entry.source, subpath).rstrip("/") or "/"
+        others = [point.destination for point in state.mounts]
+        return await self._processes.mount_change(state.pid, mount.path, path, others)
 
     async def find_journal(self, mounts: Sequence[Mount]) -> str:
         """Return why a single file alone is not the data of a stopped container, with the remedy; "" if it is.
@@ -117,9 +124,7 @@ class MountChecks:
             )
         if not state.alive:
             return None
-        others = [other.destination for other in state.mounts]
-        path = posixpath.join(entry.source, point.subpath).rstrip("/") or "/"
-        change = await self._processes.mount_change(state.pid, mount.path, path, others)
+        change = await self._change_of(entry, mount, state)
         if entry.kind is Kind.FILE and await self._writes_former_file(change, mount, state):
             remedy = f"Get what it has written with `docker cp {state.name}:{mount.path} FILE`, and then {restart}."
             return f"{subject} was replaced, as editors do, and the container has written to the former one", remedy
@@ -138,7 +143,7 @@ class MountChecks:
         """Return whether a running container has a folder at a source that now counts as no data."""
         if not (entry.category is Category.NO_DATA and entry.kind is Kind.FILE and state.alive):
             return False
-        if await self._processes.mount_change(state.pid, mount.path, entry.source, ()) is MountChange.NONE:
+        if await self._change_of(entry, mount, state) is MountChange.NONE:
             return False
         return bool((await self._container_files.stat(state.container_id, mount.path)).mode & _GO_MODE_DIRECTORY)
 
@@ -147,7 +152,7 @@ class MountChecks:
 
         Most files that are bound writable are settings, which their containers never write.
         """
-        if change not in (MountChange.DELETED, MountChange.MOVED) or not mount.is_writable:
+        if change not in _REPLACED or not mount.is_writable:
             return False
         modified = datetime.fromisoformat((await self._container_files.stat(state.container_id, mount.path)).mtime)
         return modified.timestamp() * SECOND_NS > state.started_at

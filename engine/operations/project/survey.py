@@ -38,7 +38,13 @@ from engine.operations.project.mount_checks import MountChecks
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
-from engine.planning.project.mounts import ForeignPlace, mounts_of, places_of_other_projects, volume_named
+from engine.planning.project.mounts import (
+    ForeignPlace,
+    ReplacedSource,
+    mounts_of,
+    places_of_other_projects,
+    volume_named,
+)
 from engine.planning.project.redirects import bind_source, doubt_about
 from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
@@ -276,9 +282,9 @@ class ProjectSurveyor:
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [refusal("room", text, advice)]
 
-    async def find_replaced_file(self, survey: Survey) -> tuple[str, str] | None:
-        """Return a single file whose present contents a running container lacks, and that container's name."""
-        return await self._mount_checks.find_replaced_file(survey.inventory)
+    async def replaced_sources(self, survey: Survey) -> list[ReplacedSource]:
+        """Return the files and folders of which a running container has a former one."""
+        return await self._mount_checks.replaced_sources(survey.inventory)
 
     async def writers_of(self, project: str, paths: Sequence[str]) -> dict[str, str]:
         """Return those of the absolute paths that a project's containers can change, each with such a container.

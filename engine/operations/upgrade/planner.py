@@ -13,7 +13,7 @@ from engine.aggregates.values.container.compose import service_name
 from engine.aggregates.values.upgrade import Member
 from engine.aggregates.values.volume.folders import Data
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Method, Purpose
+from engine.formats.project.inventory import Kind, Method, Purpose
 from engine.lib.errors import Rejected
 from engine.operations.project.survey import ProjectSurveyor, Survey, SurveyRequest
 from engine.operations.upgrade.observer import ProjectObserver
@@ -76,7 +76,8 @@ class UpgradePlanner:
             for name, service in request.services.items()
             if (image := views.images.get(images.id_of(service.image)))
         }
-        facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns())
+        replaced = await self._surveyor.replaced_sources(survey) if request.online else ()
+        facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns(), replaced)
         return Run(state, request, survey, UpgradePlan(state, request, facts, views))
 
     async def find_undeployed_change(self, run: Run) -> str:
@@ -90,9 +91,10 @@ class UpgradePlanner:
             is_unchecked = any(mount.service not in deployed for mount in entry.mounts)
             if is_unchecked and (doubt := doubt_about(entry.links, self._store.views)):
                 return f"{doubt}, which a service without a container would mount"
-        if replaced := await self._surveyor.find_replaced_file(run.survey):
-            path, container = replaced
-            return f"{path} was edited, and {container} has the former file until `docker restart {container}`"
+        files = {mount.source for entry in run.survey.inventory if entry.kind is Kind.FILE for mount in entry.mounts}
+        if replaced := [found for found in await self._surveyor.replaced_sources(run.survey) if found.source in files]:
+            source, _, container = replaced[0]
+            return f"{source} was replaced, and {container} has the former one until `docker restart {container}`"
         return ""
 
     async def check(self, run: Run, cause: Cause) -> Run:

@@ -68,6 +68,14 @@ def _planned_volume(mount: WantedMount) -> VolumeState:
     return VolumeState(name=VolumeName(mount.source), driver=mount.driver or LOCAL.name, options=mount.options)
 
 
+class ReplacedSource(NamedTuple):
+    """The source of a bind, of which the running container with that name has a former file or folder."""
+
+    source: str
+    service: str
+    container: str
+
+
 class ForeignPlace(NamedTuple):
     """A volume or a path that the backup of another project should have.
 

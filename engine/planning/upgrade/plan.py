@@ -33,7 +33,7 @@ from engine.aggregates.values.volume.folders import Data, is_within, overlap
 from engine.formats.project.inventory import Category, Inventory, Method
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import data_of
-from engine.planning.project.mounts import unmatched_labels
+from engine.planning.project.mounts import ReplacedSource, unmatched_labels
 from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.local_tags import has_its_tags, running_tags, tag_of, tagged_id
@@ -59,12 +59,14 @@ class Facts(NamedTuple):
         empty: The sources among `switched_sources` that are missing or have no files.
         image_volumes: The paths that each service's new image declares as volumes; absent if it is not pulled yet.
         steady_since_ns: A timestamp. A container counts as crashing if its restart policy has restarted it since.
+        replaced: For `--online`: the sources of which running containers have former ones.
     """
 
     inventory: Inventory
     empty: Collection[str]
     image_volumes: Mapping[str, Collection[str]]
     steady_since_ns: int
+    replaced: Sequence[ReplacedSource] = ()
 
 
 class UpgradePlan:
@@ -131,6 +133,7 @@ class UpgradePlan:
         removed = self._orphaned if request.remove_orphans and has_all_services else []
         self.orphans = [container for name in removed for container in self._deployed[name]]
         self.changes = self._changes() | dict.fromkeys(removed, "removed")
+        self.omissions += self._about_replaced()
 
     # -- what changes --------------------------------------------------------------------------------------------------
 
@@ -299,6 +302,14 @@ class UpgradePlan:
                 text = f"Not updated: {listed(outdated)}, because {name} is stopped"
                 advice = f"Start it with `docker compose start {name}` if you want the update."
                 yield self._by_choice(f"stopped {name}", text, advice)
+
+    def _about_replaced(self) -> Iterator[Omission]:
+        """Yield each mounted file or folder of the release that a container does not get, because it keeps running."""
+        for source, service, container in self._facts.replaced:
+            if service in self.selected and service not in self.changes:
+                text = f"Not updated: {service}, because {source} was replaced, and {container} has the former one"
+                advice = f"Check it, and run `docker restart {container}`. No rollback takes that back."
+                yield refusal(f"replaced {container} {source}", text, advice)
 
     def _by_choice(self, key: str, text: str, advice: str) -> Omission:
         """Return an omission that follows from a stop or a rollback. It is no failure of `docker upgrade --all`."""
