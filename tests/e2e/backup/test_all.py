@@ -183,3 +183,18 @@ def test_a_project_is_started_after_the_one_whose_network_it_uses(site: Path) ->
     with shared_server(site) as new:
         new.run("\n".join(start_commands(new.run(RESTORE))))
         assert sorted(new.run("docker ps --format '{{.Names}}'").split()) == ["client-app-1", "vpn-app-1"]
+
+
+def test_a_project_whose_restored_data_was_moved_away_gets_no_start_command(site: Path) -> None:
+    with shared_server(site) as old:
+        old.run("restic init; mkdir data; echo row > data/a")
+        old.deploy("shop", {"app": service(volumes=["../data:/data"])})
+        old.write("shop/notes", "The folder has more than the Compose file, so it is not restored twice.")
+        old.night()
+    lose_everything(site)
+
+    with shared_server(site) as new:
+        new.run(f"{RESTORE}; mv data aside")
+        output = new.run(RESTORE, 1)
+        assert "data was restored, but is gone now" in output and not start_commands(output)
+        assert start_commands(new.run(f"mv aside data; {RESTORE}"))

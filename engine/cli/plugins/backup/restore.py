@@ -338,11 +338,11 @@ class Restore:
 
         With `tries_homes`, the command sets HOME if only another value leads to the data.
         """
-        problems = list(map(_advice_for_missing, missing_images))
-        if (deployment := self._layout.deployment) is None:
-            return Start("", [*problems, *(_advice_for_taken(image, name) for image, name, _ in self._taken_names())])
         kept = [place for place, _ in plan.kept]
         restored = [place for place in self._layout.places if place not in kept]
+        problems = [*map(_advice_for_missing, missing_images), *self._vanished(restored)]
+        if (deployment := self._layout.deployment) is None:
+            return Start("", [*problems, *(_advice_for_taken(image, name) for image, name, _ in self._taken_names())])
         start, model = self._compare(deployment, restored, {})
         if deployment.owner_variables:  # The files may have `~`, and belong to another user than this one.
             start_of_owner, model_of_owner = self._compare(deployment, restored, deployment.owner_variables)
@@ -352,6 +352,15 @@ class Restore:
             other, _ = self._compare(deployment, restored, {"HOME": start.other_home})
             start = other if len(other.problems) < len(start.problems) else start
         return Start(start.command, [*problems, *start.problems, *self._missing_files()])
+
+    def _vanished(self, restored: Sequence[Place]) -> Iterator[str]:
+        """Yield a sentence for each place that was moved or removed since an earlier run has restored it."""
+        for place in (place for place in restored if place.destination not in self._layout.suppliers):
+            name = place.destination
+            if not (
+                objects.find(self._client, "volumes", name) if place.entry.kind is Kind.VOLUME else has_entry(name)
+            ):
+                yield f"{name} was restored, but is gone now. Move it back, or restore {self._project} by its name."
 
     def _missing_files(self) -> Iterator[str]:
         """Yield a sentence for each mounted file that neither the backup nor this host has, such as one in /etc."""
