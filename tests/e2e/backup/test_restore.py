@@ -260,3 +260,14 @@ def test_a_plain_container_with_the_label_of_the_project_does_not_prevent_its_re
         server.deploy("shop", {"app": service()})
         server.run("restic init; cd shop; docker backup; docker compose down; cd ..; mv shop lost")
         server.run(f"docker create --label com.docker.compose.project=shop busybox; {RESTORE}")
+
+
+def test_a_link_of_the_old_host_that_is_a_folder_here_is_named_as_the_cause(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir -p disk/srv/data; ln -s disk/srv srv; echo row > srv/data/rows")
+        server.deploy("shop", {"app": service(volumes=[f"{tmp_path}/srv/data:/data"])})
+        server.run("cd shop; docker backup; docker compose down; cd ..; rm -r shop disk srv; mkdir srv")
+        output = server.run(RESTORE, 1)
+        assert f"{tmp_path}/srv was a link to {tmp_path}/disk/srv" in output
+        server.run(f"rmdir srv; ln -s disk/srv srv; {output.rpartition('start it with: ')[2]}")
+        assert server.run("docker exec shop-app-1 cat /data/rows") == "row\n"

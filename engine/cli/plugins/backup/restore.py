@@ -32,7 +32,7 @@ from engine.cli.plugins.credentials import config_folder
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
 from engine.formats.project.inventory import Category, Kind
-from engine.lib.files import has_entry, is_directory, is_file
+from engine.lib.files import has_entry, is_directory, is_file, is_link
 
 INDEX_BYTES_MAX = 64 << 20
 VOLUME_S = 30
@@ -351,7 +351,14 @@ class Restore:
         if tries_homes and start.other_home:
             other, _ = self._compare(deployment, restored, {"HOME": start.other_home})
             start = other if len(other.problems) < len(start.problems) else start
-        return Start(start.command, [*problems, *start.problems, *self._missing_files()])
+        causes = self._lost_links() if start.problems else ()
+        return Start(start.command, [*problems, *causes, *start.problems, *self._missing_files()])
+
+    def _lost_links(self) -> Iterator[str]:
+        """Yield a sentence for each saved link that was not created, because this host has a folder of its name."""
+        for path, target in self._layout.links.items():
+            if is_directory(path) and not is_link(path):
+                yield f"{path} was a link to {target}, which has the restored data. Move it away, and create that link."
 
     def _vanished(self, restored: Sequence[Place]) -> Iterator[str]:
         """Yield a sentence for each place that was moved or removed since an earlier run has restored it."""
