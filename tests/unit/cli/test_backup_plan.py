@@ -113,7 +113,7 @@ def test_an_unknown_source_and_two_sources_in_one_place_are_errors(folders: dict
         layout_of(Choices(folders))
 
 
-def shared_out(**projects: Mapping[str, SourceFacts]) -> dict[str, tuple[list[str], list[str]]]:
+def shared_out(*outdated: str, **projects: Mapping[str, SourceFacts]) -> dict[str, tuple[list[str], list[str]]]:
     """Return what each project's backup restores, and what it skips. The oldest backup is the first."""
     inventories = {name: classify(ProjectFacts(name, Purpose.BACKUP, (), found)) for name, found in projects.items()}
     layouts = {
@@ -121,7 +121,7 @@ def shared_out(**projects: Mapping[str, SourceFacts]) -> dict[str, tuple[list[st
         for name, inventory in inventories.items()
     }
     free = {source: Found.FREE for sources in projects.values() for source in sources}
-    plans = {name: plan_restore(layout, Choices(), free) for name, layout in share_out(layouts).items()}
+    plans = {name: plan_restore(layout, Choices(), free) for name, layout in share_out(layouts, outdated).items()}
     return {
         name: (
             [place.saved_path for place in plan.restored],
@@ -214,3 +214,15 @@ def test_a_single_file_is_not_written_behind_a_link_that_has_appeared_meanwhile(
     with patch("engine.cli.plugins.backup.places.mount_namespace"), pytest.raises(CommandError, match="is a link"):
         write(Mock(restore=restore), "1", {"/saved": f"{tmp_path}/data/file"}, (), str(tmp_path))
     assert (tmp_path / "host/file").read_text() == "host"
+
+
+@pytest.mark.parametrize(
+    ("inner", "outer", "is_superseded"),
+    [(LEFT_OUT, LEFT_OUT, True), (WRITTEN, WRITTEN, True), (WRITTEN, LEFT_OUT, False)],
+)
+def test_a_shared_folder_does_not_come_from_a_project_whose_backups_have_been_failing(
+    inner: SourceFacts, outer: SourceFacts, is_superseded: bool
+) -> None:
+    plans = shared_out("failing", failing={"/media/new": inner}, library={"/media": outer})
+    assert plans["library"] == (["/media"], [] if is_superseded else ["/media/new"])
+    assert plans["failing"][0] == ([] if is_superseded else ["/media/new"])

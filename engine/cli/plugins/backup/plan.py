@@ -7,7 +7,7 @@ import hashlib
 import json
 import os
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -193,7 +193,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
     )
 
 
-def share_out(layouts: Mapping[str, Layout]) -> dict[str, Layout]:
+def share_out(layouts: Mapping[str, Layout], outdated: Collection[str] = ()) -> dict[str, Layout]:
     """Choose the one backup from which each path comes, for projects that are restored together.
 
     It is that of the project with the innermost place for the path. Among equal places, a snapshot goes before a copy,
@@ -202,10 +202,23 @@ def share_out(layouts: Mapping[str, Layout]) -> dict[str, Layout]:
 
     Args:
         layouts: The layout of each project, with the oldest backup first.
+        outdated: The projects whose backups have failed in the last run. Their older files are not used for a path that
+            a current backup has, except that a snapshot still goes before a copy.
     Returns:
         The same layouts with their `suppliers`.
     """
     candidates = [(project, place) for project, layout in layouts.items() for place in layout.places]
+    current = [(project, place) for project, place in candidates if project not in outdated]
+
+    def is_superseded(place: Place) -> bool:
+        return any(
+            is_within(place.destination, other.destination)
+            and not innermost(place.destination, layouts[project].unsaved)
+            and (other.entry.method is Method.SNAPSHOT or place.entry.method is Method.COPY)
+            for project, other in current
+        )
+
+    candidates = [pair for pair in candidates if pair[0] not in outdated or not is_superseded(pair[1])]
     candidates.sort(key=lambda pair: (pair[1].entry.method is Method.SNAPSHOT, pair[1].entry.is_writable))
     chosen = {place.destination: (project, place) for project, place in candidates}
     for destination, (_, place) in sorted(chosen.items()):

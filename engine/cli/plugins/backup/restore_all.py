@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -91,8 +91,13 @@ class HostRestore:
         index = read_host_index(self._restic, last_run)
         selection = select_backups(stored, last_run, index.projects)
         self._failures = dict.fromkeys(selection.missing, "The repository has no backup of it.")
-        restores = self._prepare(selection.restored)
+        outdated = {backup.project: backup for backup in selection.restored if backup.time < last_run.time}
+        restores = self._prepare(selection.restored, outdated)
         plans = self._plan(restores)
+        print_warnings(
+            f"the last run has not saved {project}. Its backup is of {backup.time.astimezone():%Y-%m-%d %H:%M}."
+            for project, backup in outdated.items()
+        )
         present = configuration_of(self._client.json("GET", "/backups")["ConfigFile"])
         beside = f"{present}.restored-{last_run.snapshot_id[:8]}"
         if index.configuration:
@@ -120,7 +125,7 @@ class HostRestore:
         except (CommandError, OSError) as error:
             self._failures[project] = str(error)
 
-    def _prepare(self, selected: Sequence[Stored]) -> dict[str, Restore]:
+    def _prepare(self, selected: Sequence[Stored], outdated: Collection[str]) -> dict[str, Restore]:
         backups: dict[str, FoundBackup] = {}
         layouts = {}
         for stored in selected:
@@ -130,7 +135,7 @@ class HostRestore:
         check_choices([backup.index for backup in backups.values()], self._choices)
         return {
             project: Restore(self._client, self._restic, backups[project], self._choices, layout, self._scratch_folder)
-            for project, layout in sorted(share_out(layouts).items())
+            for project, layout in sorted(share_out(layouts, outdated).items())
         }
 
     def _plan(self, restores: Mapping[str, Restore]) -> dict[str, RestorePlan]:
