@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.upgrade import Invocation
 
 UPGRADES, BACKUPS = "upgrade", "backup"
@@ -47,6 +48,7 @@ class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         uid: The user of the engine's host who ran it; None for a client in a container or on the network.
         timeout_ns: `--timeout`, or 0.
         model_digest: A keyed digest of the project as Compose has printed it.
+        local_image_ids: The images that were deployed without asking a registry, such as the built ones.
     """
 
     uid: int | None
@@ -55,6 +57,7 @@ class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     is_online: bool = False
     timeout_ns: int = 0
     model_digest: str
+    local_image_ids: tuple[ImageID, ...] = ()
 
 
 class TimerCommand(Command, frozen=True, kw_only=True):

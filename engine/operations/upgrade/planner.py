@@ -80,11 +80,11 @@ class UpgradePlanner:
         facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns(), replaced)
         return Run(state, request, survey, UpgradePlan(state, request, facts, views))
 
-    async def find_undeployed_change(self, run: Run) -> str:
+    async def find_undeployed_change(self, run: Run, recorded_image_ids: Collection[str]) -> str:
         """Return what new containers would get besides images from registries, as a clause; or ""."""
         if services := run.plan.with_other_settings():
             return f"the containers of {listed(services)} have other settings than its files"
-        if services := run.plan.with_other_local_images():
+        if services := run.plan.with_other_local_images(recorded_image_ids):
             return f"a new image of {listed(services)} was built or loaded, but not deployed"
         deployed = {service_name(state.config.labels) for state in run.plan.containers}
         for entry in run.survey.inventory:  # No start has recorded where the binds of a pruned job have led.

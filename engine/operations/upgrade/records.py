@@ -9,7 +9,7 @@ from engine.aggregates.values.actor import parse_actor
 from engine.aggregates.values.upgrade import Outcome
 from engine.eventlog.store import StateStore
 from engine.planning.upgrade.messages import is_complete_but_for_held
-from engine.planning.upgrade.wanted import UpgradeRequest
+from engine.planning.upgrade.wanted import UpgradeRequest, local_image_ids
 
 
 class UpgradeRecords:
@@ -39,7 +39,9 @@ class UpgradeRecords:
         if (former := self.get(project)) is not None and former.is_online and not (request.online or has_upgraded):
             return
         if request.online or (not request.only and is_complete_but_for_held(outcome)):
+            images = (local_image_ids(service, self._store.views) for service in request.services.values())
             record = UpgradeRecord(
+                local_image_ids=tuple(sorted({image_id for ids in images for image_id in ids})),
                 uid=host_user(cause),
                 invocation=request.invocation,
                 no_rollback=request.no_rollback,

@@ -139,9 +139,10 @@ class UpgradeRuns:
         """Return why a run of `docker upgrade --all` would deploy more than new images, as a clause; or ""."""
         if not run.request.is_repeated:
             return ""
-        if not await self.records.has_model(run.state.project, run.request):
+        record = self.records.get(run.state.project)
+        if record is None or not await self.records.has_model(run.state.project, run.request):
             return "Compose now reads other settings than at its last `docker upgrade`"
-        return await self._planner.find_undeployed_change(run)
+        return await self._planner.find_undeployed_change(run, record.local_image_ids)
 
     async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
         """Upgrade a Compose project if its containers differ from the services in the request.

@@ -42,7 +42,7 @@ from engine.planning.upgrade.messages import HELD, WAITING, about_exposed, comma
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
-from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
+from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages, local_image_ids
 from engine.projections.views import Views
 
 OVERDUE_AGES = 3
@@ -183,17 +183,18 @@ class UpgradePlan:
         """Return the services whose containers differ from the file in more than their images."""
         return sorted(filter(self._change_of_settings, self._wanted.keys() & self._deployed.keys()))
 
-    def with_other_local_images(self) -> list[str]:
-        """Return the services for which no registry is asked, and whose tags name images that they do not run."""
+    def with_other_local_images(self, recorded_ids: Collection[str]) -> list[str]:
+        """Return the services for which no registry is asked, and whose tags name images that were not deployed.
 
-        def has_other_image(name: str) -> bool:
-            wanted = self._wanted[name]
-            local = wanted.images.difference(wanted.refreshed, wanted.required)
-            known = {"", *self.images.deployed[name]}
-            used = local & {wanted.image, *wanted.mounted_images}
-            return any(tagged_id(image, self._views.images) not in known for image in used)
-
-        return sorted(filter(has_other_image, self._wanted.keys() & self._deployed.keys()))
+        `recorded_ids` are those of the last `docker upgrade`. They count for a service without a container.
+        """
+        running = set[str]().union(*self.images.deployed.values())
+        return sorted(
+            name
+            for name, wanted in self._wanted.items()
+            if wanted.replicas
+            and not local_image_ids(wanted, self._views) <= self.images.deployed.get(name, {*recorded_ids, *running})
+        )
 
     def _is_pruned_job(self, name: str) -> bool:
         """Return whether a service has no container, although a present one has waited for it to complete."""

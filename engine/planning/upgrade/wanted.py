@@ -157,6 +157,12 @@ class WantedImages:
         return {self.id_of(name) for name in self.pins(service) if not self.runs(service, name)}
 
 
+def local_image_ids(service: WantedService, views: Views) -> set[ImageID]:
+    """Return the present images that a service runs or mounts, and that are never pulled for it."""
+    names = {service.image, *service.mounted_images}.difference(service.refreshed, service.required)
+    return {ImageID(image_id) for name in names if (image_id := tagged_id(name, views.images))}
+
+
 def _is_in_registry(name: str) -> bool:
     """Return whether a text can name an image in a registry. A Compose file may also have the id of a local one."""
     try:

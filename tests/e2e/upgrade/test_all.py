@@ -282,3 +282,18 @@ def test_the_timer_does_not_follow_a_link_for_a_pruned_job(host: SharedHost) -> 
     host.publish("2")
     assert "could have made the link" in host.night()
     assert not (host.root / "outside/written").exists()
+
+
+def test_a_pruned_job_does_not_get_an_image_that_was_only_built(host: SharedHost) -> None:
+    host.write("wiki/Dockerfile", f"FROM {host.image}")
+    job = host.service(image="own", build=".", command="true", restart="no")
+    app = host.service(depends_on={"job": {"condition": "service_completed_successfully"}})
+    host.write("wiki/compose.yaml", {"services": {"app": app, "job": job}})
+    host.deploy("wiki")
+    host.engine.cli("container", "prune", "-f")
+    assert "wiki is up to date" in host.night()
+    host.write("wiki/Dockerfile", f"FROM {host.image}\nLABEL draft=1")
+    host.run("wiki", "compose", "build")
+    host.publish("2")
+    assert "a new image of job was built or loaded" in host.night()
+    assert host.version("wiki") == "1"
