@@ -8,7 +8,7 @@ from engine.aggregates.timer import DIGEST_KEY_OWNER, UPGRADES, RecordUpgrade, U
 from engine.aggregates.values.actor import parse_actor
 from engine.aggregates.values.upgrade import Outcome
 from engine.eventlog.store import StateStore
-from engine.planning.upgrade.messages import is_complete_but_for_held
+from engine.planning.upgrade.messages import is_complete_but_for_choices
 from engine.planning.upgrade.wanted import UpgradeRequest, local_image_ids
 
 
@@ -38,7 +38,7 @@ class UpgradeRecords:
             return
         if (former := self.get(project)) is not None and former.is_online and not (request.online or has_upgraded):
             return
-        if request.online or (not request.only and is_complete_but_for_held(outcome)):
+        if request.online or (not request.only and is_complete_but_for_choices(outcome)):
             images = (local_image_ids(service, self._store.views) for service in request.services.values())
             record = UpgradeRecord(
                 local_image_ids=tuple(sorted({image_id for ids in images for image_id in ids})),

@@ -20,6 +20,8 @@ HELD = "held"
 """The key of the omission of versions that were rolled back. The rollback's own message has announced it."""
 WAITING = "waiting"
 """The key of the omission of updates that wait for such a version."""
+STOPPED = "stopped "
+"""Begins the key of the omission of updates for a service that the user has stopped."""
 UNREPAIRED = "unrepaired"
 EXPOSED = "exposed"
 NAMES_MAX = 5
@@ -105,10 +107,10 @@ def about_troubles(troubles: Mapping[str, Baseline]) -> list[Omission]:
     ]
 
 
-def is_complete_but_for_held(outcome: Outcome) -> bool:
-    """Return whether a run has succeeded, or has only skipped versions that were rolled back."""
+def is_complete_but_for_choices(outcome: Outcome) -> bool:
+    """Return whether a run has succeeded, or has only skipped stopped services and versions that were rolled back."""
     if outcome.exit_code is ExitCode.INCOMPLETE and outcome.failing_reasons:
-        return {HELD, WAITING}.issuperset(outcome.failing_reasons)
+        return all(key in (HELD, WAITING) or key.startswith(STOPPED) for key in outcome.failing_reasons)
     return outcome.exit_code is ExitCode.SUCCESS
 
 

@@ -38,7 +38,16 @@ from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.local_tags import has_its_tags, running_tags, tag_of, tagged_id
 from engine.planning.upgrade.members import baseline_of, is_stopped_by_client
-from engine.planning.upgrade.messages import HELD, WAITING, about_exposed, command_of, described, listed, utc_minute
+from engine.planning.upgrade.messages import (
+    HELD,
+    STOPPED,
+    WAITING,
+    about_exposed,
+    command_of,
+    described,
+    listed,
+    utc_minute,
+)
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
@@ -302,7 +311,7 @@ class UpgradePlan:
             if outdated := with_dependents([name], needs) & self.selected & self._own_changes.keys():
                 text = f"Not updated: {listed(outdated)}, because {name} is stopped"
                 advice = f"Start it with `docker compose start {name}` if you want the update."
-                yield self._by_choice(f"stopped {name}", text, advice)
+                yield self._by_choice(f"{STOPPED}{name}", text, advice)
 
     def _about_replaced(self) -> Iterator[Omission]:
         """Yield each mounted file or folder of the release that a container does not get, because it keeps running."""

@@ -297,3 +297,14 @@ def test_a_pruned_job_does_not_get_an_image_that_was_only_built(host: SharedHost
     host.publish("2")
     assert "a new image of job was built or loaded" in host.night()
     assert host.version("wiki") == "1"
+
+
+def test_a_stopped_service_with_an_update_does_not_keep_the_project_from_the_timer(host: SharedHost) -> None:
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(), "side": host.service()}})
+    host.run("wiki", "compose", "up", "-d")
+    host.run("wiki", "compose", "stop", "side")
+    host.publish("2")
+    host.run("wiki", "upgrade", code=1)
+    host.publish("3")
+    host.night()
+    assert (host.version("wiki"), host.warning()) == ("3", "")
