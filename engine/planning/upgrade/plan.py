@@ -414,7 +414,9 @@ class UpgradePlan:
         owners = {container.container_id: name for name in stopped for container in self._deployed.get(name, ())}
         for guest in self._views.containers:
             name = owners.get(self._views.containers.network_owner(guest))
-            if name and guest.alive and owning_project(guest.config.labels) != self._state.project:
+            project = owning_project(guest.config.labels)
+            # A stopped service could never start again, because it names its owner by id.
+            if name and (guest.alive or project) and project != self._state.project:
                 text = f"{subject} {guest.name} uses the network of {name}, and is not in this project"
                 advice = (
                     f"Move it into this project, with `network_mode: service:{name}`. "

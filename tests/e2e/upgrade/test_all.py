@@ -196,6 +196,8 @@ def test_a_service_is_left_out_while_another_project_uses_its_network(host: Shar
     host.publish("2")
     assert "guest-app-1 uses the network of app" in host.night(code=1)
     assert host.version("vpn") == "1"
+    host.run("guest", "compose", "stop")
+    host.run("vpn", "upgrade", code=1)
     host.run("guest", "compose", "down")
     host.run("vpn", "upgrade")
     assert host.version("vpn") == "2"
