@@ -264,7 +264,8 @@ def _repeat(client: Client, arguments: Namespace, project: str, invocation: Mapp
         compose, advice = freeze(client, arguments, project, invocation["ProjectFolder"])
         try:
             outcome = _Run(client, compose, arguments, invocation, is_repeated=True).upgrade(lock_id)
-            return {**outcome, "Services": list(compose.model()["services"])}
+            model = compose.model()
+            return {**outcome, "Services": list(model["services"]), "Built": compose_model.pulled_or_built(model)}
         except ChangedProjectError as error:
             raise ChangedProjectError(f"{error}{advice}") from error
 

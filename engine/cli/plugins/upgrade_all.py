@@ -38,7 +38,7 @@ _RUNNING = ("running", "restarting", "paused")
 Repeat = Callable[[Client, Namespace, str, Mapping[str, Any]], Any]
 """Runs the upgrade of a project with these arguments and this recorded invocation.
 
-It returns the outcome, with the names of the model's `Services`.
+It returns the outcome, with the names of the model's `Services`, and of those that have an `image` and can be `Built`.
 """
 
 
@@ -137,7 +137,7 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
     if "Changed" in answer:
         return _skipped(project, "changed", f"{answer['Changed']} {advice}")
     running = {row["Labels"].get(f"{COMPOSE}service", "") for row in rows if row["State"] in _RUNNING}
-    notice = _about_other_services(project, sorted(running.difference(answer["Services"])))
+    notice = _about_other_services(project, sorted(running.difference(answer["Services"])), answer["Built"])
     return Result(answer["ExitCode"], answer.get("Summary", ""), notice)
 
 
@@ -150,14 +150,21 @@ def _about_moved(project: str, folder: str, record: Mapping[str, Any]) -> Result
     return _skipped(project, "moved", f"{folder} is gone. If it was moved, run `{up} && {upgrade}` in its new place.")
 
 
-def _about_other_services(project: str, services: Sequence[str]) -> Notice | None:
-    if not services:
-        return None
-    problem = (
-        f"In {project}, {abridged(services, NAMES_MAX)} is not covered, because the last `docker upgrade` lacked it"
-    )
-    text = f"{problem}. If it has a profile, run that command again with `--profile`."
-    return Notice(text, text, project)
+def _about_other_services(project: str, unknown: Sequence[str], built: Sequence[str]) -> Notice | None:
+    """Name the services that get no updates: those that the recorded run lacks, and those that can be built."""
+    sentences = []
+    if unknown:
+        sentences.append(
+            f"In {project}, {abridged(unknown, NAMES_MAX)} is not covered, because the last `docker upgrade` lacked "
+            "it. Run that command again with its `--profile`, or with a `-f` for each Compose file of the project."
+        )
+    if built:
+        sentences.append(
+            f"In {project}, {abridged(built, NAMES_MAX)} is not covered, because it has `build`. "
+            "Remove that to get its image from the registry."
+        )
+    text = " ".join(sentences)
+    return Notice(text, text, project) if text else None
 
 
 def _without_record(client: Client, project: str, rows: Sequence[Any], *, is_from_elsewhere: bool) -> Result:

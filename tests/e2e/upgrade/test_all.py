@@ -207,7 +207,7 @@ def test_an_image_that_was_only_built_waits_for_a_person(host: SharedHost) -> No
     host.write("wiki/Dockerfile", f"FROM {host.image}")
     host.write("wiki/compose.yaml", {"services": {"app": host.service(image="own", build=".")}})
     host.deploy("wiki")
-    assert "wiki is up to date" in host.night()
+    assert "In wiki, app is not covered, because it has `build`" in host.night()
     host.write("wiki/Dockerfile", f"FROM {host.image}\nLABEL org.opencontainers.image.version=draft")
     host.run("wiki", "compose", "build")
     assert "was built or loaded, but not deployed" in host.night()
