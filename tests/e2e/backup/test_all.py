@@ -198,3 +198,11 @@ def test_a_project_whose_restored_data_was_moved_away_gets_no_start_command(site
         output = new.run(RESTORE, 1)
         assert "data was restored, but is gone now" in output and not start_commands(output)
         assert start_commands(new.run(f"mv aside data; {RESTORE}"))
+
+
+def test_a_second_compose_file_that_was_deployed_by_itself_is_named(site: Path) -> None:
+    with shared_server(site) as server:
+        for name in ("one", "two"):
+            server.write(f"apps/{name}.yaml", {"services": {name: service()}})
+        server.run("restic init; cd apps; docker compose -f one.yaml up -d; docker compose -f two.yaml up -d")
+        assert ".yaml names (it was deployed by a command of its own)" in server.night()

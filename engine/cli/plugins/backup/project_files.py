@@ -51,6 +51,11 @@ class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
     unknown: list[str] = []
     warnings: list[str] = []
 
+    def separate_files(self) -> list[str]:
+        """Return the Compose files of other containers that the deployment lacks."""
+        used = set(map(os.path.realpath, self.deployment.files))
+        return [path for path in self.compose_files if os.path.realpath(path) not in used]
+
     def unsaved(self, inventory: Inventory) -> Iterator[str]:
         """Yield what the project needs and a backup with this inventory lacks, apart from its entries."""
         for name, service in self.full_model.get("services", {}).items():
@@ -145,6 +150,8 @@ def read_files(client: Client, project: str, known: ProjectFiles, rows: Sequence
 
 def _unknown(files: ProjectFiles, *, knows_profiles: bool, knows_env_files: bool) -> Iterator[str]:
     folder = files.deployment.folder
+    for path in files.separate_files():
+        yield f"files outside {folder} that only {path} names (it was deployed by a command of its own)"
     if not knows_profiles:
         yield "what the services of inactive profiles bind (Compose cannot read them)"
     texts = list(map(_without_comments, files.compose_files))
