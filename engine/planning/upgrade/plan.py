@@ -311,6 +311,8 @@ class UpgradePlan:
             if outdated := with_dependents([name], needs) & self.selected & self._own_changes.keys():
                 text = f"Not updated: {listed(outdated)}, because {name} is stopped"
                 advice = f"Start it with `docker compose start {name}` if you want the update."
+                if any(switch.new for switch in self._switches(name)):  # A start would write to the former source.
+                    advice = f"Its mounts differ. If its data is at the new place, run `docker compose up -d {name}`."
                 yield self._by_choice(f"{STOPPED}{name}", text, advice)
 
     def _about_replaced(self) -> Iterator[Omission]:

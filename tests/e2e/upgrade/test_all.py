@@ -310,3 +310,15 @@ def test_a_stopped_service_with_an_update_does_not_keep_the_project_from_the_tim
     host.publish("3")
     host.night()
     assert (host.version("wiki"), host.warning()) == ("3", "")
+
+
+def test_a_stopped_service_whose_data_was_copied_is_not_started_on_the_old_folder(host: SharedHost) -> None:
+    for folder in ("small", "large"):
+        host.write(f"wiki/{folder}/rows", folder)
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(volumes=["./small:/data"])}})
+    host.deploy("wiki")
+    host.run("wiki", "compose", "stop")
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(volumes=["./large:/data"])}})
+    advice = host.run("wiki", "upgrade", code=1).partition("To do:")[2].split("`")[1]
+    host.run("wiki", *advice.split()[1:])
+    assert host.engine.out("exec", "wiki-app-1", "cat", "/data/rows") == "large"
