@@ -338,9 +338,9 @@ class UpgradePlan:
         for name in filter(self._own_changes.__contains__, part):
             yield from self._about_switches(name, subject)
             yield from self._about_shared_network(name, subject)
-        yield from self._about_network_guests(part, subject)
         if self._request.retry:
             return
+        yield from self._about_network_guests(part, subject)
         if held := self._held(part):
             containers = ((name, container) for name in part for container in self._deployed.get(name, ()))
             broken = listed(
@@ -420,10 +420,8 @@ class UpgradePlan:
             # A stopped service could never start again, because it names its owner by id.
             if name and (guest.alive or project) and project != self._state.project:
                 text = f"{subject} {guest.name} uses the network of {name}, and is not in this project"
-                advice = (
-                    f"Move it into this project, with `network_mode: service:{name}`. "
-                    f"Or remove {guest.name}, and create it again after the upgrade."
-                )
+                again = "with `docker compose up -d --force-recreate` in its project" if project else "by hand"
+                advice = f"Run `{self._command} --retry`, and then create {guest.name} anew, {again}."
                 yield refusal(f"network guest {guest.name}", text, advice)
 
     def _pull_error(self, name: str) -> str:

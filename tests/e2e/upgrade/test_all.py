@@ -198,9 +198,9 @@ def test_a_service_is_left_out_while_another_project_uses_its_network(host: Shar
     assert host.version("vpn") == "1"
     host.run("guest", "compose", "stop")
     host.run("vpn", "upgrade", code=1)
-    host.run("guest", "compose", "down")
-    host.run("vpn", "upgrade")
-    assert host.version("vpn") == "2"
+    host.run("vpn", "upgrade", "--retry")
+    host.run("guest", "compose", "up", "-d", "--force-recreate")
+    assert (host.version("vpn"), host.inspect("guest")["State"]["Running"]) == ("2", True)
 
 
 def test_an_image_that_was_only_built_waits_for_a_person(host: SharedHost) -> None:
