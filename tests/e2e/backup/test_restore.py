@@ -245,14 +245,14 @@ def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(
 def test_a_system_file_that_the_new_host_lacks_is_named_before_the_start(tmp_path: Path) -> None:
     """The tests have a mount namespace of their own, so the machine's folder stays as it is."""
     with running_server(tmp_path) as server:
-        server.run("restic init; mount -t tmpfs none /usr/local/etc")
+        server.run("restic init; mount -t tmpfs none /usr/local/games")
         try:
-            server.run("echo settings > /usr/local/etc/app.conf")
-            server.deploy("shop", {"app": service(volumes=["/usr/local/etc/app.conf:/app.conf:ro"])})
-            server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; rm /usr/local/etc/app.conf")
-            assert "/usr/local/etc/app.conf. Create that file" in server.run(RESTORE, 1)
+            server.run("echo settings > /usr/local/games/app.conf")
+            server.deploy("shop", {"app": service(volumes=["/usr/local/games/app.conf:/app.conf:ro"])})
+            server.run("cd shop; docker backup; docker compose down; cd ..; mv shop lost; rm /usr/local/games/app.conf")
+            assert "/usr/local/games/app.conf. Create that file" in server.run(RESTORE, 1)
         finally:
-            server.run("umount /usr/local/etc")
+            server.run("umount /usr/local/games")
 
 
 def test_a_plain_container_with_the_label_of_the_project_does_not_prevent_its_restore(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from engine.lib.files import closing_fd, exists, is_file
 _SYSTEM_TREES = """
     /bin /boot /dev /efi /lib /lib32 /lib64 /libx32 /nix /proc /root/.ssh /run /sbin /snap /sys
     /usr/bin /usr/etc /usr/games /usr/include /usr/lib /usr/lib32 /usr/lib64 /usr/libexec /usr/libx32 /usr/sbin
-    /usr/share /usr/src /usr/local/bin /usr/local/etc /usr/local/games /usr/local/include /usr/local/lib
+    /usr/share /usr/src /usr/local/bin /usr/local/games /usr/local/include /usr/local/lib
     /usr/local/lib64 /usr/local/libexec /usr/local/man /usr/local/sbin /usr/local/share
     /etc/cron.d /etc/cron.daily /etc/cron.hourly /etc/cron.monthly /etc/cron.weekly /etc/cron.yearly
     /etc/ishmael /etc/pam.d /etc/restic /etc/ssh /etc/ssl /etc/sudoers.d /etc/systemd
@@ -33,7 +33,7 @@ _SYSTEM_TREES = """
 _REMOVABLE_DISKS = "/run/media"
 _SYSTEM_DIRECTORIES = [
     _REMOVABLE_DISKS,
-    *"/home /media /mnt /opt /srv /tmp /var/cache /var/home /var/log /var/tmp".split(),
+    *"/home /media /mnt /opt /srv /tmp /usr/local/etc /var/cache /var/home /var/log /var/tmp".split(),
 ]
 """Refused themselves. What lies in them is ordinary data."""
 TREES_WITHOUT_DATA = ("/dev", "/proc", "/run", "/sys")

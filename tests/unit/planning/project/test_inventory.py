@@ -101,8 +101,8 @@ def test_each_file_is_saved_once_or_named(
     [
         (Zone.NO_DATA, "/dev/null /proc /sys/fs /run/docker.sock /var/run /etc/localtime /lib/modules /engine/layers"),
         (Zone.SYSTEM, "/ /etc /etc/passwd /etc/ssl/certs /etc/cron.d /var/log /var/log/journal /run/media /root /srv"),
-        (Zone.SYSTEM, "/usr /usr/bin/docker /usr/local /usr/local/bin /usr/local/lib/ishmael /usr/local/etc/x"),
-        (Zone.ORDINARY, "/usr/local/docker/shop/data /usr/docker"),
+        (Zone.SYSTEM, "/usr /usr/bin/docker /usr/local /usr/local/bin /usr/local/lib/ishmael /usr/local/etc"),
+        (Zone.ORDINARY, "/usr/local/docker/shop/data /usr/docker /usr/local/etc/haproxy"),
         (Zone.SYSTEM, "/engine/volumes /engine/volumes/db/_data"),
         (Zone.ORDINARY, "/etc/letsencrypt /etc/docker/compose/db /etc/apt/sources.list.d /run/media/anna/disk /srv/db"),
     ],
