@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -206,3 +207,21 @@ def test_a_second_compose_file_that_was_deployed_by_itself_is_named(site: Path) 
             server.write(f"apps/{name}.yaml", {"services": {name: service()}})
         server.run("restic init; cd apps; docker compose -f one.yaml up -d; docker compose -f two.yaml up -d")
         assert ".yaml names (it was deployed by a command of its own)" in server.night()
+
+
+def test_an_override_that_was_dropped_is_not_in_the_start_command(site: Path) -> None:
+    with shared_server(site) as old:
+        old.write(
+            "shop/compose.yaml", {"services": {"app": service(pull_policy="never"), "db": service(pull_policy="never")}}
+        )
+        old.write("shop/debug.yaml", {"services": {"app": {"environment": ["AUTH=none"]}}})
+        old.run("restic init; cd shop; docker compose -f compose.yaml -f debug.yaml up -d")
+        created_s = max(row["Created"] for row in old.engine.json("/containers/json"))
+        old.engine.wait_for(lambda: time.time() >= created_s + 1)  # Lists have the age of a container in seconds.
+        old.run("cd shop; docker upgrade -f compose.yaml")
+        old.night()
+    lose_everything(site)
+
+    with shared_server(site) as new:
+        (command,) = start_commands(new.run(RESTORE))
+        assert "debug.yaml" not in command

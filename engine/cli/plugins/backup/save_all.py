@@ -116,9 +116,13 @@ def _take(client: Client, project: str, night: Night) -> tuple[Job, Inventory] |
 def _find_files(client: Client, project: str) -> ProjectFiles | None:
     """Return the files that the containers name, with what Compose adds if it can be asked; None if they are gone."""
     rows = service_containers(client, project)
-    if not (recorded := recorded_deployments(client, rows) or _of_last_upgrade(client, project)):
+    upgraded = _of_last_upgrade(client, project)
+    if not (recorded := recorded_deployments(client, rows) or upgraded):
         return None
-    known = unread_files(max(recorded, key=lambda deployment: len(deployment.files)), recorded)
+    # A container with fewer files may come from a careless `up`. If the last upgrade had the same, they were meant.
+    is_confirmed = bool(upgraded) and upgraded[0].files == recorded[0].files
+    used = recorded[0] if is_confirmed else max(recorded, key=lambda deployment: len(deployment.files))
+    known = unread_files(used, recorded)
     folder = known.deployment.folder
     unknown = f"files outside {folder} that only the Compose files name, such as env files"
     if writer := writer_of_files(client, project, folder, [*known.compose_files, *known.env_files]):
