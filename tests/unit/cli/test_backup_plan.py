@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -226,3 +227,10 @@ def test_a_shared_folder_does_not_come_from_a_project_whose_backups_have_been_fa
     plans = shared_out("failing", failing={"/media/new": inner}, library={"/media": outer})
     assert plans["library"] == (["/media"], [] if is_superseded else ["/media/new"])
     assert plans["failing"][0] == ([] if is_superseded else ["/media/new"])
+
+
+def test_a_new_home_folder_is_free_until_a_file_is_edited(tmp_path: Path) -> None:
+    shutil.copy("/etc/skel/.bashrc", tmp_path)
+    assert is_free(str(tmp_path), ())
+    (tmp_path / ".bashrc").write_text("mine")
+    assert not is_free(str(tmp_path), ())

@@ -7,6 +7,7 @@ and no link of the host.
 from __future__ import annotations
 
 import errno
+import filecmp
 import os
 import stat
 from collections.abc import Collection, Iterator, Mapping
@@ -23,6 +24,7 @@ from engine.lib.removal import temporary_folder
 
 _CROSS_DEVICE = ": invalid cross-device link"
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
+_SKELETON = "/etc/skel"
 _NEW_FOLDER_MODE = 0o755
 
 
@@ -38,7 +40,15 @@ def is_free(path: str, others: Collection[str]) -> bool:
     """
     if is_file(path):
         return not os.stat(path).st_size
-    return not has_entry(path) or _has_no_files(path, others)
+    return not has_entry(path) or _has_no_files(path, {*others, *_default_files(path)})
+
+
+def _default_files(folder: str) -> Iterator[str]:
+    """Yield the files in a folder that are still as `useradd` has copied them into a new home."""
+    for name in names_in(_SKELETON):
+        path, original = f"{folder}/{name}", f"{_SKELETON}/{name}"
+        if is_file(path) and not is_link(path) and is_file(original) and filecmp.cmp(path, original, shallow=False):
+            yield path
 
 
 def _has_no_files(folder: str, others: Collection[str]) -> bool:
