@@ -160,14 +160,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
         Place(tree, index.path_of(tree), tree.source if tree.kind is Kind.VOLUME else destination(tree.source))
         for tree in trees
     ]
-    for place in places:
-        is_written = place.entry.kind is not Kind.VOLUME and choices.folders.get(place.entry.source) != ""
-        if is_written and (target := real_path(place.destination)) != place.destination:
-            problem = f"{place.destination} leads to {target}, through a link that a container could have made"
-            option = shlex.quote(f"{place.entry.source}={target}")
-            raise CommandError(f"{problem}. Remove that link. If you have made it yourself, use `--folder {option}`.")
-    if len({place.destination for place in places}) < len(places):
-        raise CommandError("Two parts of the backup would go to the same place.")
+    _check_places(places, choices, real_path)
     links = {
         os.path.join(destination(os.path.dirname(path)), os.path.basename(path)): relocated(target)
         for path, target in saved_links(index.inventory)
@@ -191,6 +184,17 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
         deployment=deployment,
         key=key,
     )
+
+
+def _check_places(places: Sequence[Place], choices: Choices, real_path: Callable[[str], str]) -> None:
+    for place in places:
+        is_written = place.entry.kind is not Kind.VOLUME and choices.folders.get(place.entry.source) != ""
+        if is_written and (target := real_path(place.destination)) != place.destination:
+            problem = f"{place.destination} leads to {target}, through a link that a container could have made"
+            option = shlex.quote(f"{place.entry.source}={target}")
+            raise CommandError(f"{problem}. Remove that link. If you have made it yourself, use `--folder {option}`.")
+    if len({place.destination for place in places}) < len(places):
+        raise CommandError("Two parts of the backup would go to the same place.")
 
 
 def share_out(layouts: Mapping[str, Layout], outdated: Collection[str] = ()) -> dict[str, Layout]:
