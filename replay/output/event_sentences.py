@@ -172,6 +172,8 @@ def _own_sentence(event: Event) -> str:
             return f"disconnected from network {event.name or short(event.network_id)}"
         case c.ContainerPortsHeld():
             return describe_hold(event)
+        case c.ContainerBindRecreated():
+            return f"the folder {event.source} was missing, so an empty one was created"
         case c.ContainerDnsUpdated(is_fallback=True):
             servers = ", ".join(event.nameservers)
             return f"the host's DNS settings changed, but it can use none of those name servers; it keeps {servers}"

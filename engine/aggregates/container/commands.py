@@ -508,6 +508,13 @@ class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
     by_label: bool = False
 
 
+class ReportBindRecreated(ContainerCommand, frozen=True, kw_only=True):
+    """Report that a start has created the source of a bind mount again. `ContainerBindRecreated` has the details."""
+
+    run: int
+    source: str
+
+
 class ReportDnsUpdated(ContainerCommand, frozen=True, kw_only=True):
     """Report the name servers that a running container has after the host's DNS settings have changed.
 

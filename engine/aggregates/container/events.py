@@ -145,6 +145,18 @@ class ContainerStartDeferred(Event, frozen=True, kw_only=True):
     deadline: int
 
 
+class ContainerBindRecreated(Event, frozen=True, kw_only=True):
+    """A folder that the container could write in an earlier run was missing, so this start has created an empty one.
+
+    Attributes:
+        source: The source of the bind mount.
+    """
+
+    NAME: ClassVar[str] = "container.bind_recreated"
+    run: int
+    source: str
+
+
 class ContainerStarted(Event, frozen=True, kw_only=True):
     """The container's process is running.
 
@@ -647,6 +659,7 @@ ContainerEvent = (
     | ContainerPortsMoved
     | ContainerPortsHeld
     | ContainerDnsUpdated
+    | ContainerBindRecreated
     | ContainerRemoveRequested
     | ContainerRemoved
 )

@@ -91,6 +91,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerStopped: frozenset({S.EXITED, S.REMOVING}),
     e.ContainerKillRequested: ALIVE | {S.RESTARTING},
     e.ContainerStartDeferred: frozenset({S.RESTARTING}),
+    e.ContainerBindRecreated: frozenset({S.STARTING, S.STARTING_AGAIN}),
     e.ContainerHealthReported: ALIVE,
     e.ContainerNetworkLost: ALIVE,
     e.ContainerUnhealthyRestartDeferred: frozenset({S.RUNNING}),

@@ -47,6 +47,7 @@ ReportCommand = (
     | c.ReportPortsMoved
     | c.ReportPortsHeld
     | c.ReportDnsUpdated
+    | c.ReportBindRecreated
     | c.ReportRemoved
 )
 
@@ -78,6 +79,9 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     resolved_binds=command.resolved_binds,
                 ),
             )
+        case c.ReportBindRecreated():
+            is_current = state.starting and command.run == state.run
+            return (e.ContainerBindRecreated(run=command.run, source=command.source),) if is_current else ()
         case c.ReportStartFailed():
             return _start_failed(state, command)
         case c.ReportPaused():

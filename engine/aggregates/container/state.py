@@ -173,6 +173,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """What the latest run has got from the host, if that is known."""
     resolved_binds: Mapping[str, ResolvedPath] = {}
     """Where the source of each bind mount has led at the last start for which that is known."""
+    recreated_binds: Mapping[str, int] = {}
+    """The bind sources that a start has created again, each with its run. A later start by a client accepts them."""
     health: Health = Health()
     health_since: int = 0
     """The time of the start, or of the last change of the health status."""
@@ -358,6 +360,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return _start_requested(state, event, by_policy=before is Status.RESTARTING and not event.restart)
         case e.ContainerStarted():
             return _started(state, event)
+        case e.ContainerBindRecreated():
+            return replace(state, recreated_binds={**state.recreated_binds, event.source: event.run})
         case e.ContainerStartFailed():
             return _start_failed(state, event)
         case e.ContainerStopRequested():
@@ -622,6 +626,9 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         shared_network=event.shared_network,
         name_servers=event.name_servers,
         resolved_binds=event.resolved_binds or state.resolved_binds,
+        recreated_binds={
+            source: run for source, run in state.recreated_binds.items() if state.by_policy or run == event.run
+        },
         network_lost_at=0,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING, log=state.health.log) if probed else Health(),

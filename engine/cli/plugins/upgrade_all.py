@@ -26,10 +26,11 @@ from engine.cli.plugins.backup.index import Deployment
 from engine.cli.plugins.backup.project_files import files_in, recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import ChangedProjectError, compose_options
+from engine.cli.plugins.compose_files import default_paths
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED
 from engine.cli.plugins.projects import COMPOSE, duration_of, service_containers
-from engine.lib.files import is_directory
+from engine.lib.files import is_directory, is_file
 from engine.lib.printable import abridged
 
 _OWN_OPTIONS = ("all", "except", "min_age", "dry_run", "run", "parser")
@@ -98,9 +99,11 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
         return _not_covered(project, "stopped", "all its containers are stopped")
     if record is None or record["Uid"] is None:
         return _without_record(client, project, rows, is_from_elsewhere=bool(record))
-    if not is_directory(folder := record["Invocation"]["Folder"]):
-        return _about_moved(project, folder, record)
     invocation = record["Invocation"]
+    # A start creates the folders above a missing bind source again, so the folder alone proves nothing.
+    has_files = any(map(is_file, (*invocation["ComposeFiles"], *default_paths(invocation["Folder"]))))
+    if not (has_files and is_directory(invocation["Folder"])):
+        return _about_moved(project, invocation["Folder"], record)
     files = [*invocation["ComposeFiles"], *invocation["OtherFiles"]]
     if skipped := _about_writable(client, project, invocation["ProjectFolder"], files):
         return skipped
@@ -147,7 +150,8 @@ def _about_moved(project: str, folder: str, record: Mapping[str, Any]) -> Result
     name = [] if "--project-name" in recorded else ["--project-name", project]
     up = shlex.join(["docker", "compose", *name, *recorded, "up", "-d"])
     upgrade = shlex.join(["docker", "upgrade", *name, *_options_of(record)])
-    return _skipped(project, "moved", f"{folder} is gone. If it was moved, run `{up} && {upgrade}` in its new place.")
+    advice = f"If it was moved, run `{up} && {upgrade}` in its new place."
+    return _skipped(project, "moved", f"its files are gone from {folder}. {advice}")
 
 
 def _about_other_services(project: str, unknown: Sequence[str], built: Sequence[str]) -> Notice | None:

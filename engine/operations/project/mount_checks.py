@@ -27,6 +27,8 @@ from engine.planning.snapshot import about_companions
 _UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
 _REPLACED = (MountChange.DELETED, MountChange.MOVED)
 _GO_MODE_DIRECTORY = 1 << 31
+_TEMPORARY = "/tmp/"  # noqa: S108 - not opened
+"""Most systems empty it at each boot."""
 _JOURNAL_SUFFIXES = ("-wal", ".wal", "-journal")
 
 
@@ -121,6 +123,13 @@ class MountChecks:
             return (
                 f"{subject} is gone",
                 f"Mount its disk or move it back. If it is gone for good, create it and {restart}.",
+            )
+        if source in state.recreated_binds and entry.method is not Method.NONE and not source.startswith(_TEMPORARY):
+            return (
+                f"{subject} was missing at a start, which has created an empty one",
+                f"Mount its disk, or replace the new folder by the former one. If the change was meant, leave it. Then "
+                f"{restart}. If the whole project was moved, run `docker compose -p {inventory.project} up -d` in its "
+                "new place instead, with the project's options.",
             )
         if not state.alive:
             return None

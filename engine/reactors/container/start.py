@@ -212,7 +212,7 @@ class StartHandler:
         joins = self._network.plan_joins(state, endpoints, ports)
         self._network.legacy_links.check(state, endpoints)
         rootfs = await self._storage.prepare_rootfs(state)
-        mounts = await timer.timed(VOLUME, self._storage.prepare_mounts)(state)
+        mounts = await timer.timed(VOLUME, self._storage.prepare_mounts)(state, correlation)
         owner_pids = self._processes.namespace_owners(state)  # before any of their pids is used
         shared_network = self._store.views.containers.shared_network(state)
         sandboxing = await timer.timed(NETWORK, self._open_netns)(state, joined=bool(joins))

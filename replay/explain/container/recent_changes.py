@@ -166,6 +166,8 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
         case c.ContainerHealthReported() if event.status.value == "unhealthy":
             said = quoted_last_line(event.last.output)
             yield Change(recorded.time_ns, f"its health check failed{said and f': {said}'}", 1)
+        case c.ContainerBindRecreated():
+            yield Change(recorded.time_ns, sentence(recorded), 0)
         case c.ContainerDnsUpdated():
             yield Change(recorded.time_ns, sentence(recorded), 1)
         case c.ContainerOutOfMemory():

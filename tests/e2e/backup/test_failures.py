@@ -185,6 +185,37 @@ def test_a_backup_fails_if_a_disk_of_the_last_one_was_missing_at_the_start(tmp_p
             server.run(f"umount {disk} || true")
 
 
+@pytest.mark.parametrize("files", [[], ["./settings:/etc/passwd:ro"]], ids=["started", "start failed"])
+def test_a_backup_fails_after_a_start_on_an_empty_folder_in_place_of_the_data(tmp_path: Path, files: list[str]) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir shop; touch shop/settings")
+        server.deploy("shop", {"app": service("echo row >> /data/rows", volumes=["./data:/data", *files])})
+        server.run("docker backup --all; docker stop shop-app-1; mv shop moved; docker start shop-app-1 || true")
+        assert f"{tmp_path}/shop/data of shop-app-1 was missing at a start" in server.run("docker backup --all", 1)
+        assert count_backups(server, "shop") == 1
+        server.run("rm -r shop; mv moved shop; docker restart shop-app-1; docker backup --all")
+        assert server.conditions() == {}
+
+
+def test_only_a_start_by_a_client_accepts_a_folder_that_was_created_again(tmp_path: Path) -> None:
+    def crash() -> None:
+        pid = server.engine.json("/containers/shop-app-1/json")["State"]["Pid"]
+        os.kill(pid, signal.SIGKILL)
+        server.engine.wait_for(
+            lambda: server.engine.json("/containers/shop-app-1/json")["State"]["Pid"] not in (0, pid)
+        )
+
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service(volumes=["./data:/data"], restart="always")})
+        server.run("cd shop; docker backup; mv data ../away")
+        crash()
+        crash()
+        assert "was missing at a start" in server.run("cd shop; docker backup", 1)
+        assert "was missing at a start" in server.run("cd shop; docker upgrade --dry-run", 1)
+        server.run("cd shop; docker restart shop-app-1; docker backup")
+
+
 def test_what_only_a_rollback_could_not_restore_does_not_fail_a_backup(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init")

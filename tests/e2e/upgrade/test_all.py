@@ -265,6 +265,7 @@ def test_a_moved_project_keeps_its_second_file_and_its_data(host: SharedHost) ->
     host.deploy("wiki", "-f", "compose.yaml", "-f", "live.yaml")
     (host.root / "wiki").rename(host.root / "moved")
     assert "live.yaml, which this run does not read" in host.run("moved", "upgrade", "-p", "wiki", code=1)
+    host.run("", "restart", "wiki-app-1")  # That creates the former folder again, as a reboot would.
     for command in host.night().partition("If it was moved, run `")[2].partition("`")[0].split(" && "):
         host.run("moved", *command.split()[1:])
     host.publish("2")

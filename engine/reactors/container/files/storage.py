@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.commands import CreateContainer, ReportBindRecreated
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.container.state import ContainerState
@@ -22,13 +22,15 @@ from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, Roo
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
-from engine.lib.errors import Reason, Rejected
+from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.snapshot import sources_of
 from engine.planning.volume import mount_options
 from engine.reactors.container.output.log_spec import log_paths
 from engine.reactors.placements import CONTAINER_FOLDERS
 from engine.reactors.volume.mounts import VolumeMounts, wait_for_restored_volumes
+
+NAME = "lifecycle"
 
 
 class PreparedMounts(NamedTuple):
@@ -97,7 +99,7 @@ class ContainerStorage:
             must_exist=state.has_durable_layer,
         )
 
-    async def prepare_mounts(self, state: ContainerState) -> PreparedMounts:
+    async def prepare_mounts(self, state: ContainerState, correlation: str) -> PreparedMounts:
         """Prepare every mount's source: mount volumes, and create missing bind sources.
 
         Raises:
@@ -110,7 +112,7 @@ class ContainerStorage:
             if point.type == "volume":
                 await self.mounts.mount(VolumeName(point.name))
             elif point.type == "bind":
-                await self._paths.ensure(point.source, create=point.create_source)
+                await self._ensure_bind(state, point, correlation)
                 if is_propagation_requested(point, state.host):
                     await self._paths.check_propagation(point.source, point.propagation)
             elif point.layers:
@@ -118,6 +120,18 @@ class ContainerStorage:
         await self._check_not_used_by_docker(state)
         points = (_at_real_path(point, resolved_binds) for point in state.mounts)
         return PreparedMounts(self.sources(points), resolved_binds)
+
+    async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> None:
+        """Create a missing source as Docker does, and record it if an earlier run could have written data there."""
+        may_have_data = point.create_source and point.rw and state.has_been_started
+        try:
+            await self._paths.ensure(point.source, create=point.create_source and not may_have_data)
+        except DriverError as error:
+            if not may_have_data or error.kind is not ErrorKind.INVALID:
+                raise
+            await self._paths.ensure(point.source, create=True)
+            report = ReportBindRecreated(container_id=state.container_id, run=state.run, source=point.source)
+            await self._store.report_with_retry(NAME, correlation, report)
 
     async def resolve_binds(
         self, state: ContainerState, is_removed: Callable[[str], bool] = lambda _: False
