@@ -82,7 +82,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         service: The service's name in the Compose file.
         settings: A hash of the service's settings, its number of replicas, the settings of its networks and the sources
-            of its mounts. It is "" for an image that version 0.6 has rolled back, which is held back with any settings.
+            of its mounts. It is "" if the image alone was new. After a rollback, that is held back with any settings.
         images: Maps each image name in the Compose file to an image id. This includes the service's own image, and the
             images of its mounts and hooks.
         digests: Maps registry digests to those image ids. A digest still identifies an image after its local removal.

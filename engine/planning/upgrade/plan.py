@@ -257,7 +257,17 @@ class UpgradePlan:
         """
         changed = [name for name in self.changes if name in self._own_changes]
         known_to_differ = [name for name in changed if self._own_changes[name] != _PRUNED]
-        return tuple(map(self._version_of, known_to_differ or changed))
+        versions = map(self._version_of, known_to_differ or changed)
+        return tuple(replace(new, settings="") if self._gets_only_pulled_image(new) else new for new in versions)
+
+    def _gets_only_pulled_image(self, version: Version) -> bool:
+        """Return whether nothing but a moved tag can make a version fail, so that a later edit must not release it.
+
+        In a job of CI, an edit is usually the repair.
+        """
+        name = version.service
+        is_pulled = len(version.images) == 1 and bool(self.images.pulled(name))
+        return is_pulled and name in self._deployed and not (self._request.online or self._change_of_settings(name))
 
     def _version_of(self, name: str) -> Version:
         wanted = self._wanted[name]
@@ -349,6 +359,11 @@ class UpgradePlan:
             advice = f"{broken} does not work. Repair it, or run `{self._command} --retry`." if broken else ""
             if self._request.online and not advice:  # A job of CI has failed, and somebody waits for its release.
                 advice = "Deploy another version, or repeat the command with `--retry`."
+            elif not advice and any(map(self._is_edited_since_rollback, held)):
+                advice = (
+                    "To deploy the new settings with the images that run, repeat the command with `--pull missing`. "
+                    "If they repair the new version, use `--retry`."
+                )
             text = f"{subject} the new version of {listed(held)} was rolled back before"
             yield self._by_choice(HELD, text, advice)
             if waiting := {name: self._own_changes[name] for name in part if name in self._own_changes.keys() - held}:
@@ -371,7 +386,13 @@ class UpgradePlan:
         """Return whether a plain `compose up` would give a service the images or the settings of its new version."""
         hashes = {(container.config.labels or {}).get(CONFIG_HASH_LABEL) for container in self._deployed.get(name, ())}
         has_new_settings = bool(self._wanted[name].hash) and bool(hashes - {self._wanted[name].hash})
-        return has_new_settings or has_its_tags(self._version_of(name), self._views.images)
+        has_held_settings = has_new_settings and not self._is_edited_since_rollback(name)
+        return has_held_settings or has_its_tags(self._version_of(name), self._views.images)
+
+    def _is_edited_since_rollback(self, name: str) -> bool:
+        """Return whether a service is to get new settings, and only its new image is held back."""
+        is_image_alone = not any(version.settings for version in self._held_versions_of(name))
+        return is_image_alone and name in self._deployed and bool(self._change_of_settings(name))
 
     def _about_set_aside(self, part: Sequence[str], subject: str) -> Iterator[Omission]:
         """Yield each image that has lost its tag in an earlier run. The user may no longer want it."""

@@ -323,3 +323,22 @@ def test_a_stopped_service_whose_data_was_copied_is_not_started_on_the_old_folde
     advice = host.run("wiki", "upgrade", code=1).partition("To do:")[2].split("`")[1]
     host.run("wiki", *advice.split()[1:])
     assert host.engine.out("exec", "wiki-app-1", "cat", "/data/rows") == "large"
+
+
+def test_an_edit_does_not_release_an_image_that_was_rolled_back(host: SharedHost) -> None:
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(restart="no")}})
+    host.deploy("wiki")
+    host.publish("2", "exit 1")
+    host.night(code=3)
+    starts = host.starts()
+    host.write("wiki/compose.yaml", {"services": {"app": host.service(restart="no", environment=["THEME=dark"])}})
+    refusal = host.run("wiki", "upgrade", code=1)
+    assert "repeat the command with `--pull missing`" in refusal and "A plain" not in refusal
+    assert host.starts() == starts
+
+    host.run("wiki", "upgrade", "--pull", "missing")
+    assert "THEME=dark" in host.inspect("wiki")["Config"]["Env"]
+    assert "was rolled back before" in host.night() and host.version("wiki") == "1"
+    host.publish("3")
+    host.night()
+    assert host.version("wiki") == "3"
