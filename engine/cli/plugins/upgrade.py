@@ -72,14 +72,12 @@ class _Run:
         """Return the outcome."""
         arguments = self._arguments
         request = self._request() | {"Lock": lock_id}
-        preview = self._client.post_json(_path(self.name, "plan"), request)
-        if preview["Changed"]:
-            raise ChangedProjectError(f"{preview['Changed']}.")
+        preview = self._preview(request)
         if not (arguments.dry_run or self._is_repeated):
             request |= self._build(preview["Selected"], preview["Missing"], may_pull=not request["MinAge"])
         if preview["Registries"]:
             say(f"Asking the registries about the images of {self.name}.")
-            preview = self._client.post_json(_path(self.name, "plan"), request, {"ask": True}, preview["Registries"])
+            preview = self._preview(request, preview["Registries"])
             request["Answers"] = preview["Answers"]
             for image, error in preview["Errors"].items():
                 say(f"{image}: {error}")
@@ -96,6 +94,14 @@ class _Run:
                 raise
         say("The upgrade was interrupted. Waiting for the engine to end it.")
         return self._await_outcome()
+
+    def _preview(self, request: Mapping[str, object], registries: Sequence[str] = ()) -> Any:
+        """Return the engine's plan, for which it asks these registries."""
+        query = {"ask": True} if registries else {}
+        preview = self._client.post_json(_path(self.name, "plan"), request, query, registries)
+        if preview["Changed"]:
+            raise ChangedProjectError(f"{preview['Changed']}.")
+        return preview
 
     def _request(self) -> dict[str, object]:
         model = self._model

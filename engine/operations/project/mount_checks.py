@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -73,6 +73,24 @@ class MountChecks:
                 if state is not None and state.alive and await self._change_of(entry, mount, state) in _REPLACED:
                     found.append(ReplacedSource(mount.source, mount.service, state.name))
         return found
+
+    async def find_edited_file(self, inventory: Inventory, folder: str, services: Collection[str]) -> Mount | None:
+        """Return the mount of a read-only single file in a real folder that was changed after its container's start.
+
+        Only the containers of `services` count. Files that the project can write do not, because they may be data.
+        """
+        for entry in inventory:
+            if entry.kind is not Kind.FILE or entry.is_writable or not is_within(Folder(entry.source), Folder(folder)):
+                continue
+            for mount in (mount for mount in entry.mounts if mount.service in services):
+                state = self._store.views.containers.get(mount.container_id)
+                if state is not None and state.alive and await self._is_modified_since_start(mount, state):
+                    return mount
+        return None
+
+    async def _is_modified_since_start(self, mount: Mount, state: ContainerState) -> bool:
+        modified = datetime.fromisoformat((await self._container_files.stat(state.container_id, mount.path)).mtime)
+        return modified.timestamp() * SECOND_NS > state.started_at
 
     async def _change_of(self, entry: Entry, mount: Mount, state: ContainerState) -> MountChange:
         subpath = next(point.subpath for point in state.mounts if point.destination == mount.path)
@@ -161,10 +179,7 @@ class MountChecks:
 
         Most files that are bound writable are settings, which their containers never write.
         """
-        if change not in _REPLACED or not mount.is_writable:
-            return False
-        modified = datetime.fromisoformat((await self._container_files.stat(state.container_id, mount.path)).mtime)
-        return modified.timestamp() * SECOND_NS > state.started_at
+        return change in _REPLACED and mount.is_writable and await self._is_modified_since_start(mount, state)
 
     async def _matters(self, change: MountChange, entry: Entry, mount: Mount) -> bool:
         """Return whether a change means that the path lacks the files of the container.

@@ -286,6 +286,11 @@ class ProjectSurveyor:
         """Return the files and folders of which a running container has a former one."""
         return await self._mount_checks.replaced_sources(survey.inventory)
 
+    async def find_edited_file(self, survey: Survey, folder: str, services: Collection[str]) -> Mount | None:
+        """Return the mount of a read-only file in a folder that was changed after one of these services has started."""
+        real_folder = await self._files.real_path(normalized(folder))
+        return await self._mount_checks.find_edited_file(survey.inventory, real_folder, services)
+
     async def writers_of(self, project: str, paths: Sequence[str]) -> dict[str, str]:
         """Return those of the absolute paths that a project's containers can change, each with such a container.
 

@@ -95,6 +95,13 @@ class UpgradePlanner:
         if replaced := [found for found in await self._surveyor.replaced_sources(run.survey) if found.source in files]:
             source, _, container = replaced[0]
             return f"{source} was replaced, and {container} has the former one until `docker restart {container}`"
+        # The service may have reloaded that file, so this matters only on a night on which it would be restarted.
+        if run.request.invocation and (
+            edited := await self._surveyor.find_edited_file(
+                run.survey, run.request.invocation.project_folder, run.plan.services
+            )
+        ):
+            return f"{edited.source} was edited after {edited.service} has started, and an update would restart it"
         return ""
 
     async def check(self, run: Run, cause: Cause) -> Run:

@@ -124,6 +124,8 @@ class UpgradeRuns:
             running = run.plan.images.running_digests
             answers, errors = await self._tags.ask(project, request, names, running, credentials, cause)
             run = await self._planner.plan(project, replace(request, answers=answers))
+            if changed := await self._beyond_images(run):
+                return Preview(changed=changed)
         plan = run.plan
         selected = sorted(plan.selected)
         return Preview(

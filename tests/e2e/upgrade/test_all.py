@@ -342,3 +342,17 @@ def test_an_edit_does_not_release_an_image_that_was_rolled_back(host: SharedHost
     host.publish("3")
     host.night()
     assert host.version("wiki") == "3"
+
+
+def test_the_timer_restarts_no_service_on_a_file_that_was_edited_in_place(host: SharedHost) -> None:
+    host.write("proxy/settings", "good")
+    host.write("proxy/compose.yaml", {"services": {"app": host.service(volumes=["./settings:/settings:ro"])}})
+    host.deploy("proxy")
+    host.write("proxy/settings", "half finished")
+    assert "proxy is up to date" in host.night()
+    host.publish("2")
+    starts = host.starts()
+    assert "proxy/settings was edited after app has started" in host.night()
+    assert host.starts() == starts and "skips proxy" in host.warning()
+    host.run("proxy", "upgrade")
+    assert host.version("proxy") == "2" and not host.warning()
