@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.upgrade import Upgrade
 from engine.aggregates.values.container.compose import owning_project
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import ContainerID
@@ -101,12 +102,16 @@ def last_resolved(state: ContainerState, source: str, views: Views) -> ResolvedP
 
     A container that an upgrade has created continues the one that it replaces. Otherwise the old release could swap a
     link just before it is stopped. If that one lacks the source, the last started of the project's others counts.
+    If none has it, as after the prune of a job, the timer's upgrade accepts no link, because nobody has looked.
     """
     if source in state.resolved_binds:
         return state.resolved_binds[source]
-    candidates = [earlier for earlier in _before_upgrade(state, views) if source in earlier.resolved_binds]
-    if not candidates:
+    if (upgrade := _creating_upgrade(state, views)) is None:
         return None
+    before = filter(None, (_with_removed(member.container_id, views) for member in upgrade.members))
+    candidates = [earlier for earlier in before if source in earlier.resolved_binds]
+    if not candidates:
+        return ResolvedPath(source) if upgrade.is_repeated else None
     replaced = max(candidates, key=lambda earlier: (earlier.roles[0] == state.roles[0], earlier.started_at))
     return replaced.resolved_binds[source]
 
@@ -126,18 +131,17 @@ def _writable_paths(state: ContainerState, views: Views) -> Iterator[str]:
             yield state.resolved_binds.get(source, ResolvedPath(source)).real_path
 
 
-def _before_upgrade(state: ContainerState, views: Views) -> list[ContainerState]:
-    """Return the containers that a project had before the upgrade that has created this one; [] if none has."""
+def _creating_upgrade(state: ContainerState, views: Views) -> Upgrade | None:
+    """Return the open or the last upgrade of a container's project, if that has created the container."""
     upgrades = views.upgrades.get(owning_project(state.config.labels))
     if upgrades is None:
-        return []
+        return None
     upgrade = upgrades.open
     if upgrade is None and upgrades.kept and state.container_id in upgrades.container_ids:
         upgrade = upgrades.kept[-1]
-    member_ids = [member.container_id for member in upgrade.members] if upgrade else []
-    if state.container_id in member_ids:
-        return []
-    return [earlier for member_id in member_ids if (earlier := _with_removed(member_id, views))]
+    if upgrade is None or any(member.container_id == state.container_id for member in upgrade.members):
+        return None
+    return upgrade
 
 
 def _with_removed(container_id: ContainerID, views: Views) -> ContainerState | None:

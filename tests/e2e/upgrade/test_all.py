@@ -287,6 +287,20 @@ def test_the_timer_does_not_follow_a_link_for_a_pruned_job(host: SharedHost) -> 
     assert not (host.root / "outside/written").exists()
 
 
+def test_a_pruned_job_does_not_follow_a_link_that_is_made_while_the_timer_stops_a_service(host: SharedHost) -> None:
+    host.write("outside/file", "")
+    job = host.service(command="touch /cache/written", restart="no", volumes=["./data/cache:/cache"])
+    script = f"trap 'rm -r /data/cache; ln -s {host.root}/outside /data/cache; exit' TERM; sleep 1d & wait"
+    app = host.service(command=["sh", "-c", script], stop_signal="SIGTERM", volumes=["./data:/data"])
+    app["depends_on"] = {"job": {"condition": "service_completed_successfully"}}
+    host.write("wiki/compose.yaml", {"services": {"app": app, "job": job}})
+    host.deploy("wiki")
+    host.engine.cli("container", "prune", "-f")
+    host.publish("2")
+    assert "could have made it" in host.night(code=3)
+    assert not (host.root / "outside/written").exists()
+
+
 def test_a_pruned_job_does_not_get_an_image_that_was_only_built(host: SharedHost) -> None:
     host.write("wiki/Dockerfile", f"FROM {host.image}")
     job = host.service(image="own", build=".", command="true", restart="no")
