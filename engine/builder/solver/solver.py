@@ -581,6 +581,7 @@ class Solver:
         report: ReportStepDone | ReportStepFailed
         try:
             outputs = await self._executor.perform(operation, replace(request, new_snapshot=snapshots.new), on_output)
+            await trio.lowlevel.checkpoint_if_cancelled()  # The log ignores the result of a build that has ended.
         except BaseException as error:
             message = shortened(without_arguments(_error_message(error), build.options))
             kept = error.files if isinstance(error, ProcessFailedError) else ()

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from engine.aggregates.builder.build import Step
 from engine.builder.results import Result
-from engine.builder.solver.executor import StepExecutor
+from engine.builder.solver.executor import StepExecutor, StepRequest
 from engine.builder.solver.slots import StepSlots
 from engine.builder.solver.solver import SolveError, Solver
 from tests.deadlines import DEADLINE_S
@@ -99,3 +101,29 @@ async def test_a_shared_step_outlives_the_build_that_started_it_only_if_its_inpu
             build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, restore=None)
         )
     assert started == starters
+
+
+async def test_a_step_that_ends_just_after_its_cancellation_leaves_no_files(autojump_clock: MockClock) -> None:
+    """Its build has ended by then, so the log would ignore the result."""
+    snapshots = set()
+
+    async def perform(_operation: Any, request: StepRequest, _on_output: Any) -> tuple[()]:
+        snapshots.add(request.new_snapshot())
+        with trio.CancelScope(shield=True):
+            await trio.sleep(1)  # as the last call on the disk does
+        return ()
+
+    async def discard(snapshot: str) -> None:
+        snapshots.discard(snapshot)
+
+    async with trio.open_nursery() as nursery:
+        under_test, only_build = solver(nursery), MagicMock(build_id="one", options={})
+        under_test._store = MagicMock(log=AsyncMock(), clock=CONTEXT.clock, entropy=MagicMock(hex_id=lambda: "1" * 64))
+        under_test._processes = MagicMock()
+        under_test._trees = SimpleNamespace(discard=discard)
+        under_test._executor.perform = perform
+        step = Step(key="k" * 20, name="COPY", operation="file")
+        request = StepRequest(build=only_build, vertex=VERTEX.digest, inputs=(), new_snapshot=str)
+        with trio.move_on_after(0.1):
+            await under_test._await_running_step(only_build, VERTEX, step, request)
+    assert snapshots == set()
