@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from engine.lib.gocompat import regexp
 
-ENGINE_VERSION = "0.7.0"
+ENGINE_VERSION = "0.8.0"
 """Also the version of the package: pyproject.toml reads it from here."""
 DOCKER_VERSION = "29.10.1+ishmael"
 """The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
