@@ -86,11 +86,11 @@ class UpgradePlanner:
             return f"the containers of {listed(services)} have other settings than its files"
         if services := run.plan.with_other_local_images(recorded_image_ids):
             return f"a new image of {listed(services)} was built or loaded, but not deployed"
-        deployed = {service_name(state.config.labels) for state in run.plan.containers}
-        for entry in run.survey.inventory:  # No start has recorded where the binds of a pruned job have led.
+        deployed = {service_name(state.config.labels) for state in run.plan.containers if state.has_been_started}
+        for entry in run.survey.inventory:  # No start has recorded where the binds of the other services have led.
             is_unchecked = any(mount.service not in deployed for mount in entry.mounts)
             if is_unchecked and (doubt := doubt_about(entry.links, self._store.views)):
-                return f"{doubt}, which a service without a container would mount"
+                return f"{doubt}, which a service would mount for the first time"
         files = {mount.source for entry in run.survey.inventory if entry.kind is Kind.FILE for mount in entry.mounts}
         if replaced := [found for found in await self._surveyor.replaced_sources(run.survey) if found.source in files]:
             source, _, container = replaced[0]

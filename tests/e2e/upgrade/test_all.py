@@ -274,13 +274,16 @@ def test_a_moved_project_keeps_its_second_file_and_its_data(host: SharedHost) ->
     assert host.engine.out("exec", "wiki-app-1", "sh", "-c", "echo $AUTH $(cat /data/rows)") == "on 100"
 
 
-def test_the_timer_does_not_follow_a_link_for_a_pruned_job(host: SharedHost) -> None:
+@pytest.mark.parametrize("is_created", [False, True], ids=["pruned", "only created"])
+def test_the_timer_does_not_follow_a_link_for_a_job_that_has_not_run(host: SharedHost, is_created: bool) -> None:
     host.write("outside/file", "")
     job = host.service(command="touch /cache/written", restart="no", volumes=["./data/cache:/cache"])
     app = host.service(volumes=["./data:/data"], depends_on={"job": {"condition": "service_completed_successfully"}})
     host.write("wiki/compose.yaml", {"services": {"app": app, "job": job}})
     host.deploy("wiki")
     host.engine.cli("container", "prune", "-f")
+    if is_created:
+        host.run("wiki", "compose", "create", "job")
     host.engine.cli("exec", "wiki-app-1", "sh", "-c", f"rm -r /data/cache; ln -s {host.root}/outside /data/cache")
     host.publish("2")
     assert "could have made the link" in host.night()
