@@ -130,8 +130,8 @@ class MountChecks:
             now = await self._paths.resolve(source)
             if redirect := find_redirect(source, now, earlier, writers_of_host(views)):
                 return redirect.message, ""
-        if await self._has_become_special_file(entry, mount, state):
-            return f"the folder {mount.source} of {state.name} was replaced by a pipe or a socket", "Move it back."
+        if await self._has_become_file(entry, mount, state):
+            return f"the folder {mount.source} of {state.name} was replaced by a file", "Move it back."
         if not state.has_been_started or not _is_checked(inventory, entry, mount):
             return None
         restart = f"run `docker restart {state.name}`"
@@ -166,9 +166,9 @@ class MountChecks:
             )
         return None
 
-    async def _has_become_special_file(self, entry: Entry, mount: Mount, state: ContainerState) -> bool:
-        """Return whether a running container has a folder at a source that now counts as no data."""
-        if not (entry.category is Category.NO_DATA and entry.kind is Kind.FILE and state.alive):
+    async def _has_become_file(self, entry: Entry, mount: Mount, state: ContainerState) -> bool:
+        """Return whether a running container has a folder at a source that is now a file of any type."""
+        if entry.kind is not Kind.FILE or entry.category is Category.EXCLUDED or not state.alive:
             return False
         if await self._change_of(entry, mount, state) is MountChange.NONE:
             return False

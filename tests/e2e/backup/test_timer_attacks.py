@@ -110,12 +110,13 @@ def test_a_restore_follows_no_link_that_another_project_has_put_at_a_place(serve
     assert server.run("cat units/file") == "text\n"
 
 
-def test_a_pipe_in_place_of_the_folder_of_another_project_fails_its_backup(server: SharedServer) -> None:
+@pytest.mark.parametrize("command", ["mkfifo", "touch"])
+def test_a_file_in_place_of_the_folder_of_another_project_fails_its_backup(server: SharedServer, command: str) -> None:
     server.run("mkdir -p share/docs; echo text > share/docs/file")
     deploy(server, "../share:/mnt")
     server.deploy("docs", {"app": service(volumes=["../share/docs:/docs"])})
-    server.run("docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; mkfifo /mnt/docs'")
-    assert "was replaced by a pipe" in server.run("docker backup --all", 1)
+    server.run(f"docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; {command} /mnt/docs'")
+    assert "was replaced by a file" in server.run("docker backup --all", 1)
 
 
 def test_an_env_file_without_an_end_does_not_hold_up_the_restore_of_other_projects(server: SharedServer) -> None:
