@@ -127,3 +127,15 @@ def test_an_env_file_without_an_end_does_not_hold_up_the_restore_of_other_projec
     server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo")
     output = server.run("docker backup restore --all --yes", 1)
     assert "zoo && docker compose" in output and "wiki are restored, but do not start it yet" in output
+
+
+def test_a_restore_writes_to_no_device_that_a_container_puts_in_place_of_a_file(server: SharedServer) -> None:
+    server.run("mkdir share; echo text > share/settings")
+    server.deploy("docs", {"app": service(volumes=["../share/settings:/settings"])})
+    server.night()
+    server.run("docker compose -p docs down; rm -r docs share/settings")
+    gate = server.slow_down("--target")
+    restore = server.start("docker backup restore --yes docs")
+    server.engine.wait_for(gate.read_text)
+    server.run("rm share/settings; mknod share/settings c 1 3; rm gate")
+    assert "it is not a regular file" in server.finish(restore, 1)

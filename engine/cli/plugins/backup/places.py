@@ -158,11 +158,20 @@ def _link_or_copy(first: str, second: str) -> None:
 def _overwrite(source: str, destination: str) -> None:
     """Give an existing file the content and the attributes of another. It keeps its inode."""
     with (
-        closing_fd(os.open(source, os.O_RDONLY | os.O_NOFOLLOW)) as reader,
-        closing_fd(os.open(destination, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)) as writer,
+        closing_fd(_open_regular(source, os.O_RDONLY)) as reader,
+        closing_fd(_open_regular(destination, os.O_WRONLY | os.O_TRUNC)) as writer,
     ):
         copy_extents(reader, writer)
         copy_attributes(f"/proc/self/fd/{reader}", f"/proc/self/fd/{writer}", os.fstat(reader), Copy(), follow=True)
+
+
+def _open_regular(path: str, flags: int) -> int:
+    """Open a regular file. A container can put a pipe in its place, which would block, or a device of the host."""
+    with closing_fd(os.open(path, os.O_PATH | os.O_NOFOLLOW)) as fd:
+        if not stat.S_ISREG(os.fstat(fd).st_mode):
+            name = os.path.basename(path)
+            raise CommandError(f"{name} cannot be restored: here or in the backup, it is not a regular file.")
+        return os.open(f"/proc/self/fd/{fd}", flags)
 
 
 @contextmanager
