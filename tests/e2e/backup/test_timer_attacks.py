@@ -139,3 +139,14 @@ def test_a_restore_writes_to_no_device_that_a_container_puts_in_place_of_a_file(
     server.engine.wait_for(gate.read_text)
     server.run("rm share/settings; mknod share/settings c 1 3; rm gate")
     assert "it is not a regular file" in server.finish(restore, 1)
+
+
+def test_a_zero_byte_in_a_compose_file_does_not_end_the_restore_of_other_projects(server: SharedServer) -> None:
+    deploy(server, ".:/mnt")
+    server.deploy("zoo", {"app": service()})
+    mount = {"type": "bind", "source": "/a\0b", "target": "/mnt"}
+    write_in_container(server, "/mnt/compose.yaml", {"services": {"app": service(volumes=[mount])}})
+    server.night()
+    server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo")
+    output = server.run("docker backup restore --all --yes", 1)
+    assert "zoo && docker compose" in output and "wiki are restored, but do not start it yet" in output

@@ -400,7 +400,7 @@ class Restore:
             problems += self._broken_links()
             used = compose_model.used_images(model)
             problems += (_advice_for_taken(image, name) for image, name, _ in self._taken_names() if name in used)
-        except (CommandError, OSError) as error:
+        except (CommandError, OSError, ValueError) as error:  # A container may have put a zero byte into a path.
             problems = [f"The mounts could not be compared with the restored data. {error} A variable may be missing."]
         settings = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
         compose = shlex.join(["docker", "compose", *deployment.options(self._project if needs_name else "")])

@@ -6,6 +6,7 @@ All that exists is examined before the first write, so the restore of one projec
 from __future__ import annotations
 
 import os
+import traceback
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -122,7 +123,9 @@ class HostRestore:
             yield
         except ConnectionLostError:
             raise
-        except (CommandError, OSError) as error:
+        except Exception as error:
+            if not isinstance(error, CommandError | OSError):
+                traceback.print_exc()
             self._failures[project] = str(error)
 
     def _prepare(self, selected: Sequence[Stored], outdated: Collection[str]) -> dict[str, Restore]:
@@ -176,7 +179,11 @@ class HostRestore:
         redeploy = "Deploy it as you did before, under the same name."
         for project in sorted(missing_images, key=lambda name: restores[name].index.joins_other_projects):
             restore = restores[project]
-            start = restore.check(plans[project], missing_images[project], tries_homes=True)
+            start = None
+            with self._containing(project):
+                start = restore.check(plans[project], missing_images[project], tries_homes=True)
+            if start is None:
+                continue
             problems = [*start.problems, *_about_suppliers(restore.suppliers(), self._failures)]
             if restore.index.unsaved:
                 say(f"The backup of {project} does not have: {', '.join(restore.index.unsaved)}.")
