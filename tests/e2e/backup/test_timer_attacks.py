@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.backup.server import PASSWORD, service
+from tests.support.backup.server import PASSWORD, service, start_command
 from tests.support.backup.shared_server import SharedServer, shared_server
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -150,3 +150,16 @@ def test_a_zero_byte_in_a_compose_file_does_not_end_the_restore_of_other_project
     server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo")
     output = server.run("docker backup restore --all --yes", 1)
     assert "zoo && docker compose" in output and "wiki are restored, but do not start it yet" in output
+
+
+def test_a_very_long_path_in_a_shared_folder_does_not_stop_the_restore_of_another_project(server: SharedServer) -> None:
+    server.run("mkdir share; echo film > share/film")
+    server.deploy("docs", {"app": service(volumes=["../share:/share"], labels={"ishmael.snapshot": "-/share"})})
+    folders, rest = divmod(4090 - len(f"{server.folder}/share/f"), 100)
+    path = f"{'d' * 99}/" * folders + "f" * (rest + 1)
+    server.run(f"cd share; mkdir -p $(dirname {path}); echo deep > {path}")
+    server.night()
+    output = server.run("docker compose -p docs down; rm -r docs share; docker backup restore --yes docs", 1)
+    assert "share lacks the files whose paths have about 4,000 bytes" in output
+    assert server.run(f"{start_command(output)} 2>/dev/null; docker exec docs-app-1 cat /share/film") == "film\n"
+    assert server.run(f"restic dump latest --tag project=docs {server.folder}/share/{path}") == "deep\n"

@@ -23,6 +23,7 @@ from engine.lib.files import closing_fd, has_entry, is_directory, is_file, is_li
 from engine.lib.removal import temporary_folder
 
 _CROSS_DEVICE = ": invalid cross-device link"
+_TOO_LONG = ": file name too long"
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 _SKELETON = "/etc/skel"
 _NEW_FOLDER_MODE = 0o755
@@ -78,7 +79,7 @@ def create_link(path: str, target: str, parents: Mapping[str, Owner]) -> None:
 
 def write(
     restic: Restic, snapshot_id: str, destinations: Mapping[str, str], skipped: Collection[str], scratch_folder: str
-) -> None:
+) -> set[str]:
     """Restore paths of a snapshot, in one run of restic.
 
     Args:
@@ -87,12 +88,18 @@ def write(
         destinations: The existing folder or file of the host for each path that is restored.
         skipped: The snapshot's other paths.
         scratch_folder: Where to create restic's target. Single files pass through it.
+    Returns:
+        The destinations that lack files, because their paths are too long for restic below its target.
     """
     folders = {path: destination for path, destination in destinations.items() if is_directory(destination)}
     unlinked: dict[str, str] = {}
+    incomplete: set[str] = set()
 
-    def note_hard_link(error: FileError) -> None:
+    def note_error(error: FileError) -> None:
         """restic cannot link a file to one in another place, because that is another mount."""
+        if error.message.endswith(_TOO_LONG) and (place := innermost(error.path, destinations)):
+            incomplete.add(destinations[place])
+            return
         text = error.message.removeprefix(f"link {target}")
         first = text.removesuffix(f" {target}{error.path}{_CROSS_DEVICE}")
         if first == text or text == error.message:
@@ -107,12 +114,12 @@ def write(
         sources = {**folders, **{path: _new_folder(f"{scratch}/{number}") for number, path in enumerate(passed)}}
         for path in sorted(sources):
             _show(namespace, sources[path], target + path)
-        restic.restore(namespace, snapshot_id, target, exclusions(skipped, destinations), note_hard_link)
+        restic.restore(namespace, snapshot_id, target, exclusions(skipped, destinations), note_error)
         # restic's errors garble names that are not UTF-8. Without the other places, it writes those files as copies.
         garbled = {second for second, first in unlinked.items() if _REPLACEMENT in first + second}
         for path in sorted({innermost(second, destinations) for second in garbled}):
             others = {*skipped, *destinations} - {path}
-            restic.restore(namespace, snapshot_id, target, exclusions(others, [path]), note_hard_link)
+            restic.restore(namespace, snapshot_id, target, exclusions(others, [path]), note_error)
 
         def written_at(path: str) -> str:
             outer = innermost(path, sources)
@@ -123,10 +130,15 @@ def write(
                 with _without_links(written_at(first)) as existing, _without_links(written_at(second)) as new:
                     _link_or_copy(existing, new)
         for path in destinations.keys() - folders.keys():
-            if written_at(path) != destinations[path]:
-                with _without_links(written_at(path)) as restored, _without_links(destinations[path]) as destination:
-                    _overwrite(restored, destination)
-                    os.unlink(restored)
+            _move_file(written_at(path), destinations[path])
+    return incomplete
+
+
+def _move_file(restored_path: str, destination_path: str) -> None:
+    if restored_path != destination_path:
+        with _without_links(restored_path) as restored, _without_links(destination_path) as destination:
+            _overwrite(restored, destination)
+            os.unlink(restored)
 
 
 def _new_folder(path: str) -> str:

@@ -121,6 +121,7 @@ class Restore:
         self._choices = choices
         self._layout = layout
         self._scratch_folder = scratch_folder
+        self._incomplete: Collection[str] = ()
 
     # -- before the first write ----------------------------------------------------------------------------------------
 
@@ -247,7 +248,8 @@ class Restore:
         skipped = {*own_files, *(place.saved_path for place, _ in plan.kept)}
         skipped.update(place.saved_path for place in plan.supplied)
         skipped.update(shared.saved_path for shared in plan.passed_over)
-        places.write(self._restic, self._backup.stored.snapshot_id, destinations, skipped, self._scratch_folder)
+        snapshot_id = self._backup.stored.snapshot_id
+        self._incomplete = places.write(self._restic, snapshot_id, destinations, skipped, self._scratch_folder)
         for path, target in sorted(self._layout.links.items()):
             places.create_link(path, target, index.parents)
         os.sync()
@@ -341,6 +343,10 @@ class Restore:
         kept = [place for place, _ in plan.kept]
         restored = [place for place in self._layout.places if place not in kept]
         problems = [*map(_advice_for_missing, missing_images), *self._vanished(restored)]
+        problems += (
+            f"{path} lacks the files whose paths have about 4,000 bytes. If you need them, use `restic dump`."
+            for path in sorted(self._incomplete)
+        )
         if (deployment := self._layout.deployment) is None:
             return Start("", [*problems, *(_advice_for_taken(image, name) for image, name, _ in self._taken_names())])
         start, model = self._compare(deployment, restored, {})
