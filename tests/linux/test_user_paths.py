@@ -119,3 +119,14 @@ async def test_hostile_links_are_resolved_within_bounds(tmp_path: Path) -> None:
     assert (await user_paths.resolve(f"{tmp_path}/magic")).real_path == "/proc/self/cwd"
     with pytest.raises(DriverError, match="not UTF-8"):
         await user_paths.resolve(f"{tmp_path}/bytes")
+
+
+async def test_links_whose_real_path_is_too_long_to_follow_are_refused(tmp_path: Path) -> None:
+    """The kernel follows them, so a container could hide a link to any folder at their end."""
+    folder = tmp_path
+    for _ in range(17):
+        (folder / ("d" * 250)).mkdir()
+        (folder := folder / "short").symlink_to("d" * 250)
+    (folder / "out").symlink_to("/etc")
+    with pytest.raises(DriverError, match="too long"):
+        await user_paths.resolve(f"{folder}/out")

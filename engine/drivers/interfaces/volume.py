@@ -100,7 +100,8 @@ class HostPathReader(Protocol):
         """Follow the symbolic links in an absolute path, which need not exist.
 
         Raises:
-            DriverError: A file system on the way does not answer, or a link leads to a name that is not UTF-8.
+            DriverError: A file system on the way does not answer, or a link leads to a name that is not UTF-8, or
+                to a path of more than 4,095 bytes.
         """
         ...
 

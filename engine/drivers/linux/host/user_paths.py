@@ -50,6 +50,9 @@ async def resolve(path: str) -> ResolvedPath:
     """See `HostPaths.resolve`."""
     walk = _Walk(path, stop_at="/proc")
     resolved = await _at_end_of(walk, walk.result)
+    # The kernel goes on through links where the real path is too long for us, so nobody would know where it ends.
+    if resolved.links and len(os.fsencode(resolved.real_path)) >= _PATH_MAX:
+        raise DriverError("resolve", f"the links in {path} lead to a path that is too long", kind=ErrorKind.INVALID)
     try:
         msgspec.json.encode(resolved)
     except UnicodeEncodeError as error:
