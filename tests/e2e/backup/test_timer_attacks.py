@@ -154,12 +154,14 @@ def test_a_zero_byte_in_a_compose_file_does_not_end_the_restore_of_other_project
 
 def test_a_very_long_path_in_a_shared_folder_does_not_stop_the_restore_of_another_project(server: SharedServer) -> None:
     server.run("mkdir share; echo film > share/film")
-    server.deploy("docs", {"app": service(volumes=["../share:/share"], labels={"ishmael.snapshot": "-/share"})})
+    app = service(volumes=["../share:/share", "db:/db"], labels={"ishmael.snapshot": "-/share"})
+    server.deploy("docs", {"app": app}, volumes={"db": {}})
     folders, rest = divmod(4090 - len(f"{server.folder}/share/f"), 100)
     path = f"{'d' * 99}/" * folders + "f" * (rest + 1)
-    server.run(f"cd share; mkdir -p $(dirname {path}); echo deep > {path}")
+    server.run(f"cd share; mkdir -p {path[:-1]}d; echo deep > {path}; docker exec docs-app-1 touch /db/rows")
     server.night()
-    output = server.run("docker compose -p docs down; rm -r docs share; docker backup restore --yes docs", 1)
-    assert "share lacks the files whose paths have about 4,000 bytes" in output
-    assert server.run(f"{start_command(output)} 2>/dev/null; docker exec docs-app-1 cat /share/film") == "film\n"
+    output = server.run("docker compose -p docs down -v; rm -r docs share; docker backup restore --yes docs", 1)
+    assert "share lacks the files whose paths are too long" in output
+    server.run(start_command(output))
+    assert server.run("docker exec docs-app-1 cat /share/film /db/rows") == "film\n"
     assert server.run(f"restic dump latest --tag project=docs {server.folder}/share/{path}") == "deep\n"

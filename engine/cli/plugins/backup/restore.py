@@ -344,7 +344,7 @@ class Restore:
         restored = [place for place in self._layout.places if place not in kept]
         problems = [*map(_advice_for_missing, missing_images), *self._vanished(restored)]
         problems += (
-            f"{path} lacks the files whose paths have about 4,000 bytes. If you need them, use `restic dump`."
+            f"{path} lacks the files whose paths are too long for a restore. If you need them, use `restic dump`."
             for path in sorted(self._incomplete)
         )
         if (deployment := self._layout.deployment) is None:
