@@ -34,7 +34,8 @@ def blueprint(store: StateStore, runs: BackupRuns, config_file: str) -> Blueprin
     @routes.get("/backups")
     async def describe_engine() -> Response:
         ended_at = {state.project: max(state.succeeded_at, state.failed_at) for state in store.views.backups}
-        return json_response({"Pid": os.getpid(), "ConfigFile": config_file, "EndedAt": ended_at})
+        failed = sorted(state.project for state in store.views.backups if state.failure)
+        return json_response({"Pid": os.getpid(), "ConfigFile": config_file, "EndedAt": ended_at, "Failed": failed})
 
     @routes.post("/backups/<name>/plan")
     async def plan(name: str) -> Response:

@@ -165,3 +165,13 @@ def test_a_very_long_path_in_a_shared_folder_does_not_stop_the_restore_of_anothe
     server.run(start_command(output))
     assert server.run("docker exec docs-app-1 cat /share/film /db/rows") == "film\n"
     assert server.run(f"restic dump latest --tag project=docs {server.folder}/share/{path}") == "deep\n"
+
+
+def test_a_project_whose_backup_has_failed_comes_after_those_that_were_saved_later(server: SharedServer) -> None:
+    """If its backup never ends, the others are still saved each night."""
+    server.deploy("downloads", {"app": service(volumes=["./data:/data"])})
+    server.deploy("wiki", {"app": service()})
+    server.run("mv downloads/data downloads/away")
+    server.night(code=1)
+    output = server.night(code=1)
+    assert output.index("Project wiki") < output.index("Project downloads")

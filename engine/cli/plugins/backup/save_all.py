@@ -61,8 +61,9 @@ def back_up_all(client: Client, night: Night) -> int:
         CommandError, OSError: The engine or the repository cannot be used. No project is at fault then.
     """
     engine = client.json("GET", "/backups")
-    # A backup that never ends is recorded as failed when the run is killed. From then on it is the last.
-    projects: list[str] = sorted(client.json("GET", "/projects"), key=lambda name: engine["EndedAt"].get(name, 0))
+    # A backup that never ends is recorded as failed when the run is killed. It then holds up no good one again.
+    projects: list[str] = client.json("GET", "/projects")
+    projects.sort(key=lambda name: (name in engine["Failed"], engine["EndedAt"].get(name, 0)))
     if not projects:  # The host may be waiting for its restore, which needs the last list of its projects.
         say("Nothing was backed up, because no Compose project has containers.")
         return 0
