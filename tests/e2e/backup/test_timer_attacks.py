@@ -175,3 +175,18 @@ def test_a_project_whose_backup_has_failed_comes_after_those_that_were_saved_lat
     server.night(code=1)
     output = server.night(code=1)
     assert output.index("Project wiki") < output.index("Project downloads")
+
+
+def test_a_restore_gives_no_start_command_that_would_follow_a_containers_link(server: SharedServer) -> None:
+    job = service(volumes=["./data/cache:/cache"])
+    server.deploy("wiki", {"app": service(volumes=["./data:/data"]), "job": job})
+    server.deploy("www", {"app": service(volumes=["../wiki/data/public:/www:ro"])})
+    server.run("docker rm -f wiki-job-1; docker backup --all")
+    script = "cd /data; rm -r *; touch rows; ln -s $PWD/root cache; ln -s $PWD/root public"
+    server.run(f'docker exec wiki-app-1 sh -c "{script}"')
+    server.night(code=1)
+    output = server.run("docker rm -f wiki-app-1 www-app-1; rm -r wiki www; docker backup restore --all --yes", 1)
+    assert "data/cache, which a container could" in output and "data/public, which a container could" in output
+    assert "docker compose" not in output
+    output = server.run("rm wiki/data/{cache,public}; docker backup restore --all --yes")
+    assert "wiki && docker compose" in output and "www && docker compose" in output

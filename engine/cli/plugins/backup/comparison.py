@@ -13,8 +13,11 @@ from typing import Any, NamedTuple
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup import objects
 from engine.cli.plugins.backup.paths import is_within, moved
-from engine.cli.plugins.backup.plan import Place
+from engine.cli.plugins.backup.plan import Layout, Place
 from engine.formats.project.inventory import Inventory, Kind, Method
+from engine.lib.files import is_link
+
+_LINKS_MAX = 40
 
 
 class Mismatch(NamedTuple):
@@ -94,6 +97,38 @@ def mismatches(
             is_inherited = objects.is_anonymous(entry.source) or "volumes_from" in model["services"].get(service, ())
             if resolve(given) != expected if given else not is_inherited:
                 yield Mismatch(service, path, entry.source, expected, given)
+
+
+def planted_links(inventory: Inventory, layout: Layout, model: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each link that leads a bind out of a container's data, and that no container had used.
+
+    The engine compares a bind with its last start, and knows none after a restore. Raises OSError.
+    """
+    used = (entry.links for entry in inventory if any(mount.container_id for mount in entry.mounts))
+    known = {link: target for links in (*used, layout.links) for link, target in links.items()}
+    for name, service in compose_model.services(model, {}).items():
+        mounts = service["Mounts"] | compose_model.secret_mounts(model, name)
+        for link in (link for mount in mounts.values() for link in _links_on_way(_source_of(mount))):
+            target = os.path.realpath(link)
+            around = (folder for folder in layout.writable_folders if is_within(os.path.dirname(link), folder))
+            is_known = link in known and os.path.realpath(known[link]) == target
+            if not is_known and any(not is_within(target, folder) for folder in around):
+                problem = f"{name} would get {target} through the link {link}, which a container could have made"
+                yield f"{problem}. Remove that link, or name the real path in the Compose file."
+
+
+def _links_on_way(source: str) -> Iterator[str]:
+    """Yield the symbolic links that a path passes. The name of a volume has none."""
+    names, folder, count = source.split("/")[::-1] if source.startswith("/") else [], "/", 0
+    while names and count < _LINKS_MAX:
+        path = os.path.normpath(os.path.join(folder, names.pop()))
+        if is_link(path):
+            yield path
+            target = os.readlink(path)
+            names += target.split("/")[::-1]
+            folder, count = "/" if target.startswith("/") else folder, count + 1
+        else:
+            folder = path
 
 
 def _source_of(mount: Mapping[str, Any]) -> str:

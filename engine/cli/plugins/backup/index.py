@@ -96,7 +96,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         digests: The SHA-256 of each Compose file and env file, by its real path.
         parents: The owner and the mode of each folder above a saved path or a link.
         shared: The paths inside saved folders that belong to other projects, each with the name of that project.
-        writable_folders: The folders above saved paths and links that containers of any project could write.
+        writable_folders: The real paths that containers of any project could write.
         repository_paths: The real paths of a local repository and of restic's cache, which are never saved.
         networks: The body of the request that creates each external network.
         external_volumes: The body of the request for each external volume without saved files.

@@ -78,6 +78,7 @@ class Layout(NamedTuple):
         shared: The paths inside the places that belong to other projects.
         unsaved: The real paths inside the places that the backup does not have, and that a restore never touches.
         links: The target of each symbolic link that leads to a place, by the link's real path.
+        writable_folders: The real paths that containers of any project could write.
         deployment: How to call Compose here; None if the backup has no Compose files.
         key: Stands for the backup and these destinations, so that the engine can tell a repeated restore.
         suppliers: The destinations among `places` and `shared` that come from the backup of another project, each with
@@ -88,6 +89,7 @@ class Layout(NamedTuple):
     shared: Sequence[SharedPath]
     unsaved: Sequence[str]
     links: Mapping[str, str]
+    writable_folders: Sequence[str]
     deployment: Deployment | None
     key: str
     suppliers: Mapping[str, str] = {}
@@ -181,6 +183,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
         shared=[SharedPath(path, real_path(relocated(path)), project) for path, project in index.shared.items()],
         unsaved=[real_path(relocated(path)) for path in (*holes, *index.repository_paths)],
         links={path: target for path, target in links.items() if path != target},
+        writable_folders=list(map(destination, index.writable_folders)),
         deployment=deployment,
         key=key,
     )

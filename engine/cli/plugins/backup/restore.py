@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup import objects, places
-from engine.cli.plugins.backup.comparison import mismatches
+from engine.cli.plugins.backup.comparison import mismatches, planted_links
 from engine.cli.plugins.backup.index import IMAGES_NAME, INDEX_NAME, Deployment, Image, Index, decode_index
 from engine.cli.plugins.backup.paths import innermost, moved
 from engine.cli.plugins.backup.plan import Choices, Found, Layout, Place, RestorePlan, describe_plan, plan_restore
@@ -403,7 +403,7 @@ class Restore:
             found = list(mismatches(self.index.inventory, restored, model, self._resolve))
             other_home = next(filter(None, (mismatch.home_of_data(home) for mismatch in found)), "")
             problems = [mismatch.describe(home, has_moved=bool(self._choices.to)) for mismatch in found]
-            problems += self._broken_links()
+            problems += (*self._broken_links(), *planted_links(self.index.inventory, self._layout, model))
             used = compose_model.used_images(model)
             problems += (_advice_for_taken(image, name) for image, name, _ in self._taken_names() if name in used)
         except (CommandError, OSError, ValueError) as error:  # A container may have put a zero byte into a path.

@@ -214,7 +214,7 @@ class _Backup:
             volumes=volumes,
             digests={tree.source: digest_of(tree.source) for tree in trees if tree.category is Category.PROJECT_FILE},
             parents={folder: _owner_of(folder) for folder in parents},
-            writable_folders=sorted(parents.intersection(plan["WritableFolders"])),
+            writable_folders=plan["WritableFolders"],
             shared={path: name for path, name in plan["OtherProjects"].items() if _is_inside_saved(inventory, path)},
             repository_paths=list(filter(None, (self._restic.repository, self._restic.cache))),
             images=objects.describe_images(client, containers, services, plan["HeldImages"]),
