@@ -149,14 +149,19 @@ def without_upgrade(
 
 
 def dry_run(
-    state: UpgradeState, changes: Mapping[str, str], reasons: Sequence[Omission], new_digests: Collection[str]
+    state: UpgradeState,
+    changes: Mapping[str, str],
+    reasons: Sequence[Omission],
+    new_digests: Collection[str],
+    *,
+    is_online: bool,
 ) -> Outcome:
     """Return the outcome of `docker upgrade --dry-run`.
 
     Webhooks send it (`is_news`) only if `new_digests` has a digest that the previous dry run did not report.
     """
     result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
-    advice = ["Run `docker upgrade`."] if changes else []
+    advice = [f"Run `{command_of(is_online=is_online)}`."] if changes else []
     outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
     details = (*outcome.details, "This was a dry run. Nothing was pulled, built or changed.")
     is_news = not set(state.dry_run_outcome.reasons).issuperset(new_digests)

@@ -101,3 +101,9 @@ def test_a_mounted_file_or_release_folder_that_the_container_does_not_get_fails_
     host.run("", "restart", "shop-app-1")
     host.run("shop", *DEPLOY)
     assert host.engine.out("exec", "shop-app-1", "cat", "/app.conf", "/www/page") == "next.confreleases/2/page"
+
+
+def test_a_dry_run_advises_an_online_upgrade(host: SharedHost) -> None:
+    start(host, pull_policy="always")
+    host.publish("2")
+    assert "To do: Run `docker upgrade --online`." in host.run("shop", *DEPLOY, "--dry-run")
