@@ -45,9 +45,15 @@ def folder_of(arguments: Namespace) -> str:
 
 
 def projects_in_folder(client: Client, arguments: Namespace) -> Sequence[str]:
-    """Return the projects that were deployed from this folder, for when Compose cannot read its file."""
-    rows = containers_with(client, f"{COMPOSE}project.working_dir={folder_of(arguments)}")
-    return sorted({project for row in rows if (project := row["Labels"].get(f"{COMPOSE}project"))})
+    """Return the projects that were deployed from this folder, by any path. Compose names them after that path."""
+    label, folder = f"{COMPOSE}project.working_dir", os.path.realpath(folder_of(arguments))
+    all_labels = (row["Labels"] for row in containers_with(client, label, f"{COMPOSE}project"))
+    return sorted({labels[f"{COMPOSE}project"] for labels in all_labels if _leads_to(labels[label], folder)})
+
+
+def _leads_to(path: str, real_path: str) -> bool:
+    """Return whether the value of a label, which may be any text, is a path that leads to `real_path`."""
+    return path.startswith("/") and "\0" not in path and os.path.realpath(path) == real_path
 
 
 def duration_of(option: str, text: str) -> int:

@@ -27,7 +27,7 @@ from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Com
 from engine.cli.plugins.compose_files import check_same_deployment, invocation_of
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.cli.plugins.projects import duration_of, first_containers, folder_of, projects_in_folder, service_containers
+from engine.cli.plugins.projects import duration_of, first_containers, projects_in_folder, service_containers
 from engine.cli.plugins.upgrade_all import upgrade_all
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
@@ -115,9 +115,8 @@ class _Run:
             raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
         if arguments.pull not in ("", "missing"):
             raise CommandError(f"--pull has only the value `missing`: {arguments.pull}")
-        overrides = compose_model.namespace_overrides(
-            model, first_containers(service_containers(self._client, self.name))
-        )
+        containers = first_containers(service_containers(self._client, self.name))
+        overrides = compose_model.namespace_overrides(model, containers)
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
         if arguments.pull == "missing":
             for service in (wanted[name] for name in wanted if services[name].get("pull_policy") != "always"):
@@ -127,7 +126,7 @@ class _Run:
             "Networks": compose_model.network_hashes(model),
             "Inactive": self._compose.inactive_services(model),
             "Files": [os.path.abspath(path) for path in arguments.file],
-            "Folder": folder_of(arguments),
+            "ProjectsInFolder": [] if containers else projects_in_folder(self._client, arguments),
             "Only": arguments.service,
             "Retry": arguments.retry,
             "RemoveOrphans": arguments.remove_orphans,

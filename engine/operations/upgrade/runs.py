@@ -31,7 +31,6 @@ from engine.operations.upgrade.sessions import Session, Sessions, Step
 from engine.operations.upgrade.tags import LocalTags, TagChecks
 from engine.planning.upgrade import messages, pins
 from engine.planning.upgrade.local_tags import still_aside
-from engine.planning.upgrade.members import projects_in
 from engine.planning.upgrade.tags import Answer
 from engine.planning.upgrade.wanted import UpgradeRequest
 
@@ -169,7 +168,7 @@ class UpgradeRuns:
     ) -> Outcome:
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
-            return messages.without_containers(project, projects_in(request.folder, self._store.views))
+            return messages.without_containers(project, request.projects_in_folder)
         if run.plan.changes and not request.dry_run:
             await self._observer.settle(project, send)
             run = await self._planner.plan(project, request)

@@ -12,10 +12,8 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UPGRADE_ACTOR
 from engine.aggregates.values.container.compose import (
     CONFIG_HASH_LABEL,
-    WORKING_DIR_LABEL,
     is_hook,
     owning_project,
-    project_of,
     service_name,
 )
 from engine.aggregates.values.container.health import HealthStatus
@@ -90,12 +88,6 @@ def hooks_of(project: str, views: Views) -> list[ContainerState]:
     """Return the containers that Compose has created for a project's `pre_start` hooks."""
     hooks = (state for state in views.containers if is_hook(state.config.labels))
     return [state for state in hooks if owning_project(state.config.labels) == project]
-
-
-def projects_in(folder: str, views: Views) -> set[str]:
-    """Return the names of the projects that Compose has deployed from a folder."""
-    all_labels = (state.config.labels or {} for state in views.containers)
-    return {project_of(labels) for labels in all_labels if labels.get(WORKING_DIR_LABEL) == folder} - {""}
 
 
 def is_stopped_by_client(state: ContainerState) -> bool:

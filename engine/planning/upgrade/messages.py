@@ -128,7 +128,7 @@ def without_containers(project: str, other_projects: Collection[str]) -> Outcome
     advice = "Start it with `docker compose up -d`."
     if other_projects:
         facts.append(f"This folder runs under another name: {listed(other_projects)}.")
-        advice = f"Run `docker upgrade -p {min(other_projects)}`."
+        advice = f"Repeat the command with `-p {min(other_projects)}`."
     return Outcome(exit_code=ExitCode.INCOMPLETE, lines=tuple(map(_line, (*facts, f"To do: {advice}"))))
 
 

@@ -30,7 +30,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         networks: Compose's hash of each network that it manages, by the network's key in the file.
         inactive: The services of inactive profiles.
         files: The absolute paths of the Compose files that the user has named.
-        folder: The project's folder on the client.
+        projects_in_folder: For a project without containers, the others that were deployed from its folder.
         lock: The id of the client's lock on the project; "" if it has none, and so sends no heartbeats.
         only: Update only these services and the others in their parts (parts.py); empty for all services.
         failed_pulls: The error for each service with an image that could not be pulled.
@@ -50,7 +50,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     networks: dict[str, str] = {}
     inactive: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
-    folder: str = ""
+    projects_in_folder: tuple[str, ...] = ()
     lock: str = ""
     only: tuple[str, ...] = ()
     failed_pulls: dict[str, Annotated[str, msgspec.Meta(min_length=1)]] = {}

@@ -107,3 +107,11 @@ def test_a_dry_run_advises_an_online_upgrade(host: SharedHost) -> None:
     start(host, pull_policy="always")
     host.publish("2")
     assert "To do: Run `docker upgrade --online`." in host.run("shop", *DEPLOY, "--dry-run")
+
+
+def test_a_link_to_the_folder_gets_no_advice_to_start_the_project_a_second_time(host: SharedHost) -> None:
+    start(host)
+    (host.root / "store").symlink_to("shop")
+    command = ("upgrade", "--online", "-f", "store/compose.yaml")
+    assert "To do: Repeat the command with `-p shop`." in host.run("", *command, code=1)
+    assert "shop is up to date" in host.run("", *command, "-p", "shop")

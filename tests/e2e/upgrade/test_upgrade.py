@@ -183,7 +183,7 @@ def test_a_run_that_lacks_a_file_or_the_name_of_the_project_says_so(deploy: Depl
     assert "is up to date" in site.upgrade(0, *options)
     site.compose.write(_env="COMPOSE_FILE=compose.yaml:prod.yaml")
     assert "is up to date" in site.upgrade(0)
-    assert "To do: Run `docker upgrade -p shop`." in site.upgrade(1, "-p", "other")
+    assert "To do: Repeat the command with `-p shop`." in site.upgrade(1, "-p", "other")
 
 
 @both_versions_of_compose
