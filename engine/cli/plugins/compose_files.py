@@ -48,8 +48,9 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
 def _check_same_files(
     compose: Compose, arguments: Namespace, project: str, files: Sequence[str], env_files: Sequence[str]
 ) -> None:
-    """Raise CommandError if a run does not read one of these files. With `-f`, the user has chosen that.
+    """Raise CommandError if a run does not read one of these files.
 
+    With `-f`, the user has chosen the Compose files, and with `--env-file` in addition, the env files.
     But nobody has named an override that Compose has found by itself, and nobody reads the output of a job of CI.
     """
     if arguments.file:
@@ -58,7 +59,7 @@ def _check_same_files(
         if arguments.online and (override := next(overrides, "")):
             problem = f"{project} was deployed with {override}, which `-f` keeps Compose from reading"
             raise CommandError(f"{problem}. Add `-f {shlex.quote(override)}`, or remove that file.")
-        return
+        files, env_files = [], [] if arguments.env_file else env_files
     files_of_run = _compose_files(compose, arguments) if files or env_files else []
     read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))
     if unread := [path for path in (*files, *env_files) if os.path.realpath(path) not in read]:
@@ -67,7 +68,7 @@ def _check_same_files(
         raise CommandError(
             f"{project} was deployed with {unread[0]}, which this run does not read: "
             f"add the options `{shlex.join(options)}`.\n"
-            "To do without that file, name the others with `-f`."
+            f"To do without that file, name the others with `-f`{'' if unread[0] in files else ' and `--env-file`'}."
         )
 
 

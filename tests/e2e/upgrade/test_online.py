@@ -115,3 +115,11 @@ def test_a_link_to_the_folder_gets_no_advice_to_start_the_project_a_second_time(
     command = ("upgrade", "--online", "-f", "store/compose.yaml")
     assert "To do: Repeat the command with `-p shop`." in host.run("", *command, code=1)
     assert "shop is up to date" in host.run("", *command, "-p", "shop")
+
+
+def test_an_env_file_of_the_server_is_not_dropped(host: SharedHost) -> None:
+    host.write("shop/live.env", "KEY=live")
+    host.write("shop/compose.yaml", {"services": {"app": host.service(environment=["KEY=${KEY:-test}"])}})
+    host.run("shop", "compose", "--env-file", "live.env", "up", "-d")
+    assert f"add the options `--env-file {host.root}/shop/live.env`" in host.run("shop", *DEPLOY, code=1)
+    assert "shop is up to date" in host.run("shop", *DEPLOY, "--env-file", "live.env")
