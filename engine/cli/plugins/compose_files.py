@@ -36,6 +36,13 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
                 f"{former_folder}. Name the project that you mean with `-p`."
             )
 
+    has_other_copy = is_elsewhere and _existing(labels.get(f"{COMPOSE}project.config_files", "").split(","))
+    if has_other_copy and arguments.online and not arguments.project_name:
+        raise CommandError(
+            f"{project} was deployed from {former_folder}, which still has its files. To deploy it from this folder "
+            f"from now on, add `-p {project}`. If this is another project, such as one for tests, name that with `-p`."
+        )
+
     def labelled(label: str) -> list[str]:
         """Return the files of a label that exist. They may have moved together with the project's folder."""
         paths = filter(None, labels.get(f"{COMPOSE}project.{label}", "").split(","))

@@ -123,3 +123,11 @@ def test_an_env_file_of_the_server_is_not_dropped(host: SharedHost) -> None:
     host.run("shop", "compose", "--env-file", "live.env", "up", "-d")
     assert f"add the options `--env-file {host.root}/shop/live.env`" in host.run("shop", *DEPLOY, code=1)
     assert "shop is up to date" in host.run("shop", *DEPLOY, "--env-file", "live.env")
+
+
+def test_another_folder_with_the_same_name_takes_a_project_over_only_with_its_name(host: SharedHost) -> None:
+    start(host)
+    host.write("staging/compose.yaml", {"name": "shop", "services": {"app": host.service(environment=["TEST=1"])}})
+    starts = host.starts()
+    assert "which still has its files" in host.run("staging", *DEPLOY, code=1) and host.starts() == starts
+    assert "shop was updated" in host.run("staging", *DEPLOY, "-p", "shop")
