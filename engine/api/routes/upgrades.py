@@ -164,7 +164,8 @@ def _message(message: Message) -> dict[str, object]:
         case Upgrade():
             return {"Number": message.number}
         case Instruction():
-            return {"Step": message.step, "Token": message.token, "Services": message.services}
+            step = {"Step": message.step, "Token": message.token, "Services": message.services}
+            return step | {"ForceRecreate": message.force_recreate}
         case Outcome():
             return {"Outcome": _outcome(message)}
         case _:

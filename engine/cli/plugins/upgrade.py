@@ -210,7 +210,8 @@ class _Run:
         headers = {TOKEN_HEADER: instruction["Token"]}
         code, failed_hook = FAILED, ""
         try:
-            words = [*_COMMANDS[instruction["Step"]], *instruction["Services"]]
+            options = ["--force-recreate"] if instruction["ForceRecreate"] else []
+            words = [*_COMMANDS[instruction["Step"]], *options, *instruction["Services"]]
             code, failed_hook = self._compose.run_detached(words, headers)
         except (OSError, ValueError) as error:
             say(f"Compose cannot be run: {error}")

@@ -63,11 +63,15 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Instruction(NamedTuple):
-    """Tells the client to run a Compose command, such as `compose stop` or `compose up`."""
+    """Tells the client to run a Compose command, such as `compose stop` or `compose up`.
+
+    With `force_recreate`, all those services are to get new containers.
+    """
 
     step: Step
     token: str
     services: Sequence[str]
+    force_recreate: bool = False
 
 
 Message = str | RunLock | Upgrade | Instruction | Outcome | None
@@ -237,13 +241,15 @@ class UpgradeRuns:
     async def _follow(self, session: Session, run: Run, upgrade: Upgrade, lock: RunLock | None, send: Send) -> Outcome:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
         sent_step, last_status, ping_at = None, "", 0.0
+        must_recreate = run.plan.replaces_network
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
             if lock is not None and lock.is_silent and session.needs_client:
                 session.fail(_CLIENT_GONE)
             if (step_run := session.step_run) is not None and step_run is not sent_step:
                 sent_step, step = step_run, step_run.step
                 services = upgrade.services if step is Step.UP else session.assignment.stopped_services
-                await send(Instruction(step, session.token, services))
+                await send(Instruction(step, session.token, services, must_recreate and step is Step.UP))
+                must_recreate = must_recreate and step is not Step.UP  # A repeated `up` keeps the new containers.
             elif (status := _status(state, session)) not in ("", last_status):
                 last_status = status
                 await send(status)

@@ -92,6 +92,8 @@ class UpgradePlan:
             that `up` needs. Services that a user has stopped, and those that depend on them, are neither here nor in
             `left_out`.
         orphans: The containers to remove, because their services are no longer in the file.
+        replaces_network: Compose creates a network anew. All `services` then get new containers, because version 5
+            connects the present ones again without their aliases.
         changes: What changes, by service. If it is empty, the run stops and starts nothing.
     """
 
@@ -133,6 +135,8 @@ class UpgradePlan:
         if unpulled:
             self.omissions.append(_about_pulls(waiting_for_pull, unpulled))
             self.left_out |= waiting_for_pull
+        updated = (container for name in self.services for container in self._deployed.get(name, ()))
+        self.replaces_network = any(map(self._changed_network, updated))
         if request.online:
             self.services = self._needed_online()
 
@@ -213,7 +217,9 @@ class UpgradePlan:
     def _changes(self) -> dict[str, str]:
         own = {name: change for name, change in self._own_changes.items() if name in self.services}
         replaced = with_dependents(own, {name: self._wanted[name].shares_with for name in self.services})
-        return {name: own.get(name, "recreated") for name in sorted(replaced)}
+        return {
+            name: own.get(name, "recreated") for name in sorted(self.services if self.replaces_network else replaced)
+        }
 
     def _needed_online(self) -> set[str]:
         """Return the changed services, those that the file restarts with them, and the dependencies of both.
@@ -521,9 +527,6 @@ class UpgradePlan:
                 text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
                 yield refusal(f"image {name}", text, "Pull or build that image.")
         paused_by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
-        is_network_replaced = any(
-            self._changed_network(container) for name in self.services for container in self._deployed.get(name, ())
-        )
         for container in self.containers:
             name = service_name(container.config.labels)
             is_paused = container.status is Status.PAUSED and container.container_id not in paused_by_snapshots
@@ -532,7 +535,7 @@ class UpgradePlan:
                     f"paused {name}", f"{container.name} is paused", f"Run `docker unpause {container.name}`."
                 )
             is_staying = name not in self.services and container not in self.orphans
-            if is_network_replaced and is_staying and (network := self._changed_network(container)):
+            if self.replaces_network and is_staying and (network := self._changed_network(container)):
                 text = f"the network {network} would be created anew, but {name} uses it and is not updated"
                 yield refusal(
                     f"network {network}", text, "Take that change back until all its services can be updated."

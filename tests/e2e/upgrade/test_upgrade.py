@@ -414,6 +414,7 @@ def test_replicas_networks_and_orphans_count_as_changes(deploy: Deploy, is_curre
     if is_current:  # Compose 2.26 never changes a network.
         site.compose.write(compose_override_yaml="networks: {default: {internal: true}}")
         assert "app (new network)" in site.upgrade(0)
+        assert "app" in site.inspect()["NetworkSettings"]["Networks"]["shop_default"]["DNSNames"]
     assert "up to date" in site.upgrade(0)
 
 
