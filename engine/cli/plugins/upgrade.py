@@ -179,10 +179,17 @@ class _Run:
             return {}
         names = (compose_model.image_of(self._model, name) for name in wanted)
         images = {name: id_of_image(self._client, name) for name in names}
+        failed, results = [], {}
         try:
-            failed = [name for name in wanted if self._compose.run("build", name)]
+            for name in wanted:
+                if self._compose.run("build", name):
+                    failed.append(name)
+                image = compose_model.image_of(self._model, name)
+                results[image] = id_of_image(self._client, image)
         finally:  # The tags go back only now, because one image may be built from another.
             built = self._client.post_json(_path(self.name, "built"), {"Images": images})
+        if moved := [tag for tag, image_id in built.items() if image_id not in results.values()]:
+            raise CommandError(f"Another command has moved {moved[0]} meanwhile. Let no two projects build that name.")
         return {"FailedBuilds": failed, "Built": built}
 
     def _follow(self, request: Mapping[str, object]) -> Any:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from tests.support.engine import COMMAND_S
+from tests.support.plugins.servers import socket_beside
 from tests.support.upgrade.shared_host import ALICE, SharedHost, shared_host
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
+GATE_PORT = 4321
 DEPLOY = ("upgrade", "--online", "--pull", "missing", "-f", "compose.yaml")
 
 
@@ -131,3 +135,22 @@ def test_another_folder_with_the_same_name_takes_a_project_over_only_with_its_na
     starts = host.starts()
     assert "which still has its files" in host.run("staging", *DEPLOY, code=1) and host.starts() == starts
     assert "shop was updated" in host.run("staging", *DEPLOY, "-p", "shop")
+
+
+def test_an_image_that_another_project_has_built_meanwhile_is_not_deployed(host: SharedHost) -> None:
+    built = host.service(image="site", build=".", pull_policy="build")
+    for project in ("shop", "staging"):
+        host.write(f"{project}/Dockerfile", f"FROM {host.image}\nENV STAGE={project}")
+        start(host, project, **built)
+    host.write("shop/slow/Dockerfile", f"FROM {host.image}\nRUN nc 127.0.0.1 {GATE_PORT}")
+    slow = host.service(image="slow", build={"context": "slow", "network": "host"}, pull_policy="build")
+    host.write("shop/compose.yaml", {"services": {"app": built, "slow": slow}})
+    starts = host.starts()
+    with socket_beside(host.engine) as gate, ThreadPoolExecutor() as pool:
+        gate.bind(("127.0.0.1", GATE_PORT))
+        gate.listen()
+        gate.settimeout(COMMAND_S)
+        job = pool.submit(host.run, "shop", *DEPLOY, code=1)
+        with gate.accept()[0]:
+            host.run("staging", "compose", "build")
+    assert "has moved docker.io/library/site:latest meanwhile" in job.result() and host.starts() == starts
