@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import posixpath
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
@@ -83,13 +83,28 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
 
 def secret_mounts(model: Mapping[str, Any], name: str) -> dict[str, object]:
     """Return the files that Compose binds for a service's `secrets` and `configs`, like the mounts of `services`."""
-    mounts: dict[str, object] = {}
+    files = ((path, source.get("file")) for path, source in _secrets_and_configs(model, name))
+    return {path: {"Source": _unescaped(file), "IsWritable": False} for path, file in files if file}
+
+
+def copied_files(model: Mapping[str, Any], name: str, variable: Callable[[str], str]) -> dict[str, str]:
+    """Return the contents that Compose copies into a new container for `secrets` and `configs`, by their paths.
+
+    `variable` returns the value of a variable. Source: Compose's pkg/compose/secrets.go.
+    """
+    contents = {
+        path: variable(source["environment"]) if "environment" in source else _unescaped(source.get("content", ""))
+        for path, source in _secrets_and_configs(model, name)
+    }
+    return {path: content for path, content in contents.items() if content}
+
+
+def _secrets_and_configs(model: Mapping[str, Any], name: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the path of each in a service's containers, with its definition."""
     for kind, folder in (("secrets", "/run/secrets"), ("configs", "/")):
         for use in model["services"][name].get(kind, ()):
-            if file := model.get(kind, {}).get(use["source"], {}).get("file"):
-                path = posixpath.join(folder, use.get("target") or use["source"])
-                mounts[_unescaped(path)] = {"Source": _unescaped(file), "IsWritable": False}
-    return mounts
+            path = posixpath.join(folder, use.get("target") or use["source"])
+            yield _unescaped(path), model.get(kind, {}).get(use["source"], {})
 
 
 def bound_paths(model: Mapping[str, Any], name: str) -> list[str]:

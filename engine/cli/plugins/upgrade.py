@@ -25,6 +25,7 @@ from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
 from engine.cli.plugins.compose_files import check_same_deployment, invocation_of
+from engine.cli.plugins.copied_files import outdated_files
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
 from engine.cli.plugins.projects import duration_of, first_containers, projects_in_folder, service_containers
@@ -55,7 +56,13 @@ class _Run:
     """
 
     def __init__(
-        self, client: Client, compose: FrozenCompose, arguments: Namespace, invocation: object, *, is_repeated: bool
+        self,
+        client: Client,
+        compose: FrozenCompose,
+        arguments: Namespace,
+        invocation: Mapping[str, Any],
+        *,
+        is_repeated: bool,
     ) -> None:
         self._invocation = invocation
         self._is_repeated = is_repeated
@@ -115,8 +122,8 @@ class _Run:
             raise CommandError(f"{problem}. Remove `build` to pull it, or add `pull_policy: build` to build it.")
         if arguments.pull not in ("", "missing"):
             raise CommandError(f"--pull has only the value `missing`: {arguments.pull}")
-        containers = first_containers(service_containers(self._client, self.name))
-        overrides = compose_model.namespace_overrides(model, containers)
+        containers = service_containers(self._client, self.name)
+        overrides = compose_model.namespace_overrides(model, first_containers(containers))
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
         if arguments.pull == "missing":
             for service in (wanted[name] for name in wanted if services[name].get("pull_policy") != "always"):
@@ -127,6 +134,7 @@ class _Run:
             "Inactive": self._compose.inactive_services(model),
             "Files": [os.path.abspath(path) for path in arguments.file],
             "ProjectsInFolder": [] if containers else projects_in_folder(self._client, arguments),
+            "OutdatedFiles": {} if self._is_repeated else self._outdated_files(containers),
             "Only": arguments.service,
             "Retry": arguments.retry,
             "RemoveOrphans": arguments.remove_orphans,
@@ -139,6 +147,12 @@ class _Run:
             "ModelHash": compose_model.hash_of(model),
             "IsRepeated": self._is_repeated,
         }
+
+    def _outdated_files(self, containers: Sequence[Any]) -> dict[str, str]:
+        container_ids = first_containers([row for row in containers if row["State"] == "running"])
+        folder = self._invocation["ProjectFolder"]
+        options = Namespace(**vars(self._arguments) | {"file": [], "project_directory": [folder]})
+        return outdated_files(self._client, self._model, container_ids, cache(Compose(self._client, options).variable))
 
     def _pull(self, images_by_service: Mapping[str, Sequence[str]]) -> dict[str, str]:
         """Pull images by their digests, which moves no tag. Return the error of each service for which that fails."""

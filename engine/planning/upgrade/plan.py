@@ -332,7 +332,13 @@ class UpgradePlan:
                 yield self._by_choice(f"{STOPPED}{name}", text, advice)
 
     def _about_replaced(self) -> Iterator[Omission]:
-        """Yield each mounted file or folder of the release that a container does not get, because it keeps running."""
+        """Yield each file or folder of the release that a container does not get, because it keeps running."""
+        for service, path in sorted(self._request.outdated_files.items()):
+            if service in self.selected and service not in self.changes:
+                text = f"Not updated: {service}, because Compose does not notice the new content of {path}"
+                command = f"docker compose up -d --no-deps --force-recreate {service}"
+                advice = f"Run `{command}` with the project's options. No rollback takes that back."
+                yield refusal(f"outdated {service}", text, advice)
         for source, service, container in self._facts.replaced:
             if service in self.selected and service not in self.changes:
                 text = f"Not updated: {service}, because {source} was replaced, and {container} has the former one"

@@ -31,6 +31,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         inactive: The services of inactive profiles.
         files: The absolute paths of the Compose files that the user has named.
         projects_in_folder: For a project without containers, the others that were deployed from its folder.
+        outdated_files: For each service that runs with a former content of a config or a secret, the path of that.
         lock: The id of the client's lock on the project; "" if it has none, and so sends no heartbeats.
         only: Update only these services and the others in their parts (parts.py); empty for all services.
         failed_pulls: The error for each service with an image that could not be pulled.
@@ -51,6 +52,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     inactive: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     projects_in_folder: tuple[str, ...] = ()
+    outdated_files: dict[str, str] = {}
     lock: str = ""
     only: tuple[str, ...] = ()
     failed_pulls: dict[str, Annotated[str, msgspec.Meta(min_length=1)]] = {}

@@ -154,3 +154,26 @@ def test_an_image_that_another_project_has_built_meanwhile_is_not_deployed(host:
         with gate.accept()[0]:
             host.run("staging", "compose", "build")
     assert "has moved docker.io/library/site:latest meanwhile" in job.result() and host.starts() == starts
+
+
+@pytest.mark.parametrize("is_current", [True, False], ids=["current Compose", "Compose of Debian"])
+def test_a_new_content_of_a_config_or_a_secret_is_not_called_up_to_date(tmp_path: Path, is_current: bool) -> None:
+    def write(price: int, key: str) -> None:
+        sources = {"configs": {"prices": {"content": f"$${price} grüß\n"}}, "secrets": {"key": {"environment": "KEY"}}}
+        app = host.service(configs=["prices"], secrets=["key"])
+        host.write("shop/compose.yaml", {"services": {"app": app}, **sources})
+        host.write("shop/.env", f"KEY='pa$$word {key}'")
+
+    with shared_host(tmp_path, is_current=is_current) as host:
+        write(1, "old")
+        host.run("shop", "compose", "up", "-d")
+        assert "shop is up to date" in host.run("shop", *DEPLOY)
+        for price, key, path in ((2, "old", "/prices"), (2, "new", "/run/secrets/key")):
+            write(price, key)
+            output = host.run("", "upgrade", "--online", "-f", "shop/compose.yaml", code=1)
+            assert f"the new content of {path}" in output
+            host.run("shop", *output.partition("Run `docker ")[2].partition("`")[0].split())
+            assert "shop is up to date" in host.run("shop", *DEPLOY)
+        assert host.engine.out("exec", "shop-app-1", "cat", "/prices", "/run/secrets/key") == "$2 grüß\npa$$word new"
+        host.engine.cli("exec", "shop-app-1", "sed", "-i", "s/2/3/", "/prices")
+        assert "shop is up to date" in host.run("shop", *DEPLOY)
