@@ -8,8 +8,9 @@ from __future__ import annotations
 import os
 import shlex
 from argparse import Namespace
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
@@ -25,7 +26,8 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
     """Raise CommandError if a run seems to be for another project, or lacks a file of the newest container."""
     if not (rows := service_containers(client, project)):
         return
-    labels = max(rows, key=lambda row: row["Created"])["Labels"]
+    newest = max(rows, key=lambda row: row["Created"])
+    labels = newest["Labels"]
     former_folder, folder = labels.get(f"{COMPOSE}project.working_dir", "/"), folder_of(arguments)
     is_elsewhere = os.path.realpath(former_folder) != os.path.realpath(folder)
     if is_elsewhere and not arguments.project_name:
@@ -43,12 +45,18 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
             f"from now on, add `-p {project}`. If this is another project, such as one for tests, name that with `-p`."
         )
 
-    def labelled(label: str) -> list[str]:
+    def labelled(label: str, row: Mapping[str, Any] = newest) -> list[str]:
         """Return the files of a label that exist. They may have moved together with the project's folder."""
-        paths = filter(None, labels.get(f"{COMPOSE}project.{label}", "").split(","))
+        paths = filter(None, row["Labels"].get(f"{COMPOSE}project.{label}", "").split(","))
         old, new = f"{former_folder}/", f"{folder}/"
         return _existing(path if _existing([path]) else path.replace(old, new, 1) for path in paths)
 
+    if arguments.online and arguments.file:  # Nobody reads the output of a job of CI.
+        named = {os.path.basename(path) for path in arguments.file}
+        deployed = sorted({path for row in rows for path in labelled("config_files", row)})
+        if dropped := next((path for path in deployed if os.path.basename(path) not in named), ""):
+            problem = f"{project} was deployed with {dropped}, which `-f` keeps Compose from reading"
+            raise CommandError(f"{problem}. Add `-f {shlex.quote(dropped)}`, or remove that file.")
     _check_same_files(compose, arguments, project, labelled("config_files"), labelled("environment_file"))
 
 
@@ -58,14 +66,8 @@ def _check_same_files(
     """Raise CommandError if a run does not read one of these files.
 
     With `-f`, the user has chosen the Compose files, and with `--env-file` in addition, the env files.
-    But nobody has named an override that Compose has found by itself, and nobody reads the output of a job of CI.
     """
     if arguments.file:
-        named = {os.path.basename(path) for path in arguments.file}
-        overrides = (path for path in files if os.path.basename(path) in set(_OVERRIDE_NAMES) - named)
-        if arguments.online and (override := next(overrides, "")):
-            problem = f"{project} was deployed with {override}, which `-f` keeps Compose from reading"
-            raise CommandError(f"{problem}. Add `-f {shlex.quote(override)}`, or remove that file.")
         files, env_files = [], [] if arguments.env_file else env_files
     files_of_run = _compose_files(compose, arguments) if files or env_files else []
     read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))

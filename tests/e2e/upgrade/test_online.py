@@ -177,3 +177,12 @@ def test_a_new_content_of_a_config_or_a_secret_is_not_called_up_to_date(tmp_path
         assert host.engine.out("exec", "shop-app-1", "cat", "/prices", "/run/secrets/key") == "$2 grüß\npa$$word new"
         host.engine.cli("exec", "shop-app-1", "sed", "-i", "s/2/3/", "/prices")
         assert "shop is up to date" in host.run("shop", *DEPLOY)
+
+
+def test_a_file_that_the_servers_env_names_is_not_dropped_after_a_careless_up(host: SharedHost) -> None:
+    host.write("shop/compose.yaml", {"services": {"app": host.service(), "queue": host.service()}})
+    host.write("shop/live.yaml", {"services": {"queue": {"environment": ["DURABLE=yes"]}}})
+    host.write("shop/.env", "COMPOSE_FILE=compose.yaml:live.yaml")
+    host.run("shop", "compose", "up", "-d")
+    host.run("shop", "compose", "-f", "compose.yaml", "up", "-d", "--force-recreate", "app")
+    assert f"Add `-f {host.root}/shop/live.yaml`" in host.run("shop", *DEPLOY, code=1)
