@@ -135,6 +135,10 @@ class UpgradePlan:
         if unpulled:
             self.omissions.append(_about_pulls(waiting_for_pull, unpulled))
             self.left_out |= waiting_for_pull
+        if request.online and self.left_out and self.services:  # The parts of one commit belong together.
+            text = f"Not updated either: {listed(self.services)}, because they belong to the same release"
+            self.omissions.append(refusal(WAITING, text, ""))
+            self.left_out, self.services = self.left_out | self.services, set()
         updated = (container for name in self.services for container in self._deployed.get(name, ()))
         self.replaces_network = any(map(self._changed_network, updated))
         if request.online:

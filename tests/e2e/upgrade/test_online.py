@@ -186,3 +186,13 @@ def test_a_file_that_the_servers_env_names_is_not_dropped_after_a_careless_up(ho
     host.run("shop", "compose", "up", "-d")
     host.run("shop", "compose", "-f", "compose.yaml", "up", "-d", "--force-recreate", "app")
     assert f"Add `-f {host.root}/shop/live.yaml`" in host.run("shop", *DEPLOY, code=1)
+
+
+def test_a_repeated_job_deploys_no_part_of_a_release_that_has_failed(host: SharedHost) -> None:
+    host.write("shop/compose.yaml", {"services": {"app": host.service(), "web": host.service(restart="no")}})
+    host.run("shop", "compose", "up", "-d")
+    services = {"app": host.service(environment=["RELEASE=2"]), "web": host.service(restart="no", command="false")}
+    host.write("shop/compose.yaml", {"services": services})
+    host.run("shop", *DEPLOY, code=3)
+    starts = host.starts()
+    assert "Not updated either: app" in host.run("shop", *DEPLOY, code=1) and host.starts() == starts
