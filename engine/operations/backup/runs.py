@@ -23,7 +23,7 @@ from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.volume.folders import Folder, is_within
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Inventory, Kind, Method, Purpose
+from engine.formats.project.inventory import Category, Inventory, Kind, Method, Purpose
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, Reason, Rejected
@@ -315,6 +315,11 @@ class BackupRuns:
         """
         project = inventory.project
         remembered = dict(self._last_mount_points(project))
+        for entry in inventory:
+            if entry.source in remembered and entry.category is Category.NO_DATA and entry.mounts:
+                problem = f"the last backup had {entry.source}, which is now a pipe, a socket or a device"
+                remedy = f"if that was meant, run `docker backup reset {project}`"
+                raise Rejected(Reason.CONFLICT, f"{problem}: move the data back; {remedy}")
         trees = (tree for method in (Method.SNAPSHOT, Method.COPY) for tree in inventory.trees(method))
         for tree in (tree for tree in trees if tree.kind is not Kind.VOLUME):
             folder = tree.source

@@ -190,3 +190,10 @@ def test_a_restore_gives_no_start_command_that_would_follow_a_containers_link(se
     assert "docker compose" not in output
     output = server.run("rm wiki/data/{cache,public}; docker backup restore --all --yes")
     assert "wiki && docker compose" in output and "www && docker compose" in output
+
+
+def test_a_pipe_in_place_of_the_folder_of_a_stopped_project_fails_its_backup(server: SharedServer) -> None:
+    server.deploy("docs", {"app": service(volumes=["../share:/docs"])})
+    server.run("docker backup --all; docker stop docs-app-1; mv share hidden; mkfifo share")
+    assert "share, which is now a pipe" in server.run("docker backup --all", 1)
+    server.run("rm share; mv hidden share; docker backup --all")
