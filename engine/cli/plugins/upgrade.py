@@ -34,6 +34,8 @@ from engine.cli.plugins.upgrade_all import upgrade_all
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
 """How long an engine that has gone during the upgrade may take to come back."""
+NIGHTLY_PULLS_S = 2 * 3600
+"""How long `--all` pulls for one project. A registry that sends a byte now and then must not hold up the others."""
 HEARTBEAT_S = 5
 ERROR_LENGTH_MAX = 300
 BROKEN = 4
@@ -74,6 +76,7 @@ class _Run:
         self.has_begun = False
         self._is_applied = False
         self._failed_pulls: dict[str, str] = {}
+        self._pull_deadline = time.monotonic() + NIGHTLY_PULLS_S
 
     def upgrade(self, lock_id: str) -> Any:
         """Return the outcome."""
@@ -168,7 +171,8 @@ class _Run:
     def _pull_image(self, image: str, platform: str) -> str:
         """Return the error, or ""."""
         say(f"Pulling {image.partition('@')[0]}.")
-        return _error_of([*self._client.docker, "pull", *(("--platform", platform) if platform else ()), image])
+        command = [*self._client.docker, "pull", *(("--platform", platform) if platform else ()), image]
+        return error_of(command, self._pull_deadline - time.monotonic() if self._is_repeated else None)
 
     def _build(self, selected: Collection[str], missing: Collection[str], *, may_pull: bool) -> dict[str, object]:
         """Build what `compose up` would build, or with `--build` all. Return the fields of the request that say so."""
@@ -318,10 +322,21 @@ def _errors_by_service(request: Mapping[str, Any], errors_by_image: Mapping[str,
     }
 
 
-def _error_of(command: Sequence[str]) -> str:
+def error_of(command: Sequence[str], timeout_s: float | None) -> str:
     """Run a command. If it fails, print its errors and return the last line of them; otherwise return ""."""
     progress = None if sys.stdout.isatty() else subprocess.DEVNULL
-    done = subprocess.run(command, stdout=progress, stderr=subprocess.PIPE, text=True, errors="replace", check=False)
+    try:
+        done = subprocess.run(
+            command,
+            stdout=progress,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            timeout=timeout_s,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        return "it has taken too long for a timer, so run `docker upgrade` yourself"
     if not done.returncode:
         return ""
     lines = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
