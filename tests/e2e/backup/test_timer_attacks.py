@@ -197,3 +197,12 @@ def test_a_pipe_in_place_of_the_folder_of_a_stopped_project_fails_its_backup(ser
     server.run("docker backup --all; docker stop docs-app-1; mv share hidden; mkfifo share")
     assert "share, which is now a pipe" in server.run("docker backup --all", 1)
     server.run("rm share; mv hidden share; docker backup --all")
+
+
+def test_no_image_is_restored_before_the_data_of_all_projects(server: SharedServer) -> None:
+    """The registry of one project may never finish a pull."""
+    for project in ("wiki", "zoo"):
+        server.deploy(project, {"app": service(volumes=["./data:/data"])})
+    server.night()
+    output = server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo; docker backup restore --all --yes")
+    assert output.rindex("Restoring the files") < output.index("Restoring the images")

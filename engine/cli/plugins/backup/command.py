@@ -142,7 +142,8 @@ def _restore(client: Client, arguments: Namespace) -> None:
     if refusals := [*plan.refusals, *restore.about_taken_names()]:
         raise CommandError("\n".join(["The restore has not begun.", *refusals]))
     confirm(is_confirmed=arguments.yes)
-    restore.finish(plan, restore.write(plan))
+    restore.write_data(plan)
+    restore.finish(plan, restore.complete())
 
 
 def _project_or_all(arguments: Namespace) -> str:

@@ -233,8 +233,8 @@ class Restore:
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
-    def write(self, plan: RestorePlan) -> list[Image]:
-        """Restore all that the plan says, and return the images that could not be pulled."""
+    def write_data(self, plan: RestorePlan) -> None:
+        """Restore all that the plan says, except the images. `complete` must follow."""
         index = self.index
         self._claim([])
         for name in self._missing("networks", index.networks):
@@ -253,7 +253,12 @@ class Restore:
         for path, target in sorted(self._layout.links.items()):
             places.create_link(path, target, index.parents)
         os.sync()
-        # The images are last, so that a registry that has gone does not keep the data from its owner.
+
+    def complete(self) -> list[Image]:
+        """Restore the images, let the project have containers, and return the images that could not be pulled.
+
+        The images are last, so that a registry that is slow or has gone does not keep the data from its owner.
+        """
         missing_images = self.write_images()
         self._create_placeholders()
         self._client.json("POST", f"/backups/{self._project}/finish", {"key": self._layout.key})

@@ -159,13 +159,18 @@ class HostRestore:
         return plans
 
     def _write(self, restores: Mapping[str, Restore], plans: Mapping[str, RestorePlan]) -> dict[str, list[Image]]:
-        """Return the images that each restored project lacks."""
-        missing_images = {}
-        for project in in_order_of_names({project: restores[project].index.images for project in plans}):
+        """Write the data of all projects, and then their images. Return the images that each restored one lacks."""
+        projects = in_order_of_names({project: restores[project].index.images for project in plans})
+        for project in (project for project in projects if not plans[project].refusals):
             with self._containing(project):
                 say(f"Project {project}:")
-                restore, plan = restores[project], plans[project]
-                missing_images[project] = restore.write_images() if plan.refusals else restore.write(plan)
+                restores[project].write_data(plans[project])
+        missing_images = {}
+        for project in (project for project in projects if project not in self._failures):
+            with self._containing(project):
+                say(f"Project {project}:")
+                restore = restores[project]
+                missing_images[project] = restore.write_images() if plans[project].refusals else restore.complete()
         return missing_images
 
     def _finish(
