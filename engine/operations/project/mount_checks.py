@@ -145,9 +145,9 @@ class MountChecks:
         if source in state.recreated_binds and entry.method is not Method.NONE and not source.startswith(_TEMPORARY):
             return (
                 f"{subject} was missing at a start, which has created an empty one",
-                f"Mount its disk, or replace the new folder by the former one. If the change was meant, leave it. Then "
-                f"{restart}. If the whole project was moved, run `docker compose -p {inventory.project} up -d` in its "
-                "new place instead, with the project's options.",
+                f"Check what was written there. If the project was moved, run `docker compose -p {inventory.project} "
+                "up -d` in its new place, with its options. Otherwise mount the disk, or replace the new folder by the "
+                f"former one, and {restart}. That command alone goes on without the former data.",
             )
         if not state.alive:
             return None

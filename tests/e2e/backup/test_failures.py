@@ -191,7 +191,9 @@ def test_a_backup_fails_after_a_start_on_an_empty_folder_in_place_of_the_data(tm
         server.run("restic init; mkdir shop; touch shop/settings")
         server.deploy("shop", {"app": service("echo row >> /data/rows", volumes=["./data:/data", *files])})
         server.run("docker backup --all; docker stop shop-app-1; mv shop moved; docker start shop-app-1 || true")
-        assert f"{tmp_path}/shop/data of shop-app-1 was missing at a start" in server.run("docker backup --all", 1)
+        refusal = server.run("docker backup --all", 1)
+        assert f"{tmp_path}/shop/data of shop-app-1 was missing at a start" in refusal
+        assert refusal.index("If the project was moved") < refusal.index("docker restart")
         assert count_backups(server, "shop") == 1
         server.run("rm -r shop; mv moved shop; docker restart shop-app-1; docker backup --all")
         assert server.conditions() == {}
