@@ -7,7 +7,7 @@ empty folder without a word, and the next backup saves that.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from engine.cli.plugins import compose_model
@@ -99,10 +99,13 @@ def mismatches(
                 yield Mismatch(service, path, entry.source, expected, given)
 
 
-def planted_links(inventory: Inventory, layout: Layout, model: Mapping[str, Any]) -> Iterator[str]:
+def planted_links(
+    inventory: Inventory, layout: Layout, model: Mapping[str, Any], chosen: Collection[str]
+) -> Iterator[str]:
     """Yield a sentence for each link that leads a bind out of a container's data, and that no container had used.
 
-    The engine compares a bind with its last start, and knows none after a restore. Raises OSError.
+    The engine compares a bind with its last start, and knows none after a restore. A link may lead to one of the
+    paths that the user has `chosen` with `--folder`. Raises OSError.
     """
     used = (entry.links for entry in inventory if any(mount.container_id for mount in entry.mounts))
     known = {link: target for links in (*used, layout.links) for link, target in links.items()}
@@ -111,7 +114,7 @@ def planted_links(inventory: Inventory, layout: Layout, model: Mapping[str, Any]
         for link in (link for mount in mounts.values() for link in _links_on_way(_source_of(mount))):
             target = os.path.realpath(link)
             around = (folder for folder in layout.writable_folders if is_within(os.path.dirname(link), folder))
-            is_known = link in known and os.path.realpath(known[link]) == target
+            is_known = target in chosen or (link in known and os.path.realpath(known[link]) == target)
             if not is_known and any(not is_within(target, folder) for folder in around):
                 problem = f"{name} would get {target} through the link {link}, which a container could have made"
                 yield f"{problem}. Remove that link, or name the real path in the Compose file."

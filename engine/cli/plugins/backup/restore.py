@@ -408,7 +408,8 @@ class Restore:
             found = list(mismatches(self.index.inventory, restored, model, self._resolve))
             other_home = next(filter(None, (mismatch.home_of_data(home) for mismatch in found)), "")
             problems = [mismatch.describe(home, has_moved=bool(self._choices.to)) for mismatch in found]
-            problems += (*self._broken_links(), *planted_links(self.index.inventory, self._layout, model))
+            problems += self._broken_links()
+            problems += planted_links(self.index.inventory, self._layout, model, self._choices.folders.values())
             used = compose_model.used_images(model)
             problems += (_advice_for_taken(image, name) for image, name, _ in self._taken_names() if name in used)
         except (CommandError, OSError, ValueError) as error:  # A container may have put a zero byte into a path.
