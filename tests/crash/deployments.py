@@ -28,7 +28,7 @@ from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
 from tests.support.servers.sshd import fetch_sshd, running_sshd
 
-UPGRADE = "docker upgrade --online --pull missing"
+UPGRADE = "docker upgrade --online --pull missing --remove-orphans"
 COMPOSE_UP = "docker compose up -d"
 GOOD_ROUNDS = 3
 CRASH_GAP_S_MAX = 90
@@ -96,9 +96,11 @@ class Shop:
         self._checkout.mkdir()
         shutil.copy(Path(__file__).with_suffix(".yml"), self._checkout / "compose.yaml")
         (self._checkout / "nginx.conf").write_text(NGINX)
+        self._write_settings({"WEB": "first", "WORKER": "first"})
+        self._copy("./")
 
     def release(self, *variables: str, **programs: str) -> None:
-        """Push the image of a new commit, give it to some services or all, and copy the files to the server."""
+        """Push the image of a new commit, give it to some services or all, and name it in the server's `.env`."""
         image = f"{self._registry}/app:commit{next(self._commits)}"
         context = self._folder / "build"
         (context / "cgi-bin").mkdir(parents=True, exist_ok=True)
@@ -110,9 +112,18 @@ class Shop:
             self.engine.cli(*words, timeout_s=300)
         self._images = {name: self.running(name.lower()) for name in self._images}
         self._images |= dict.fromkeys(variables or ("WEB", "WORKER"), image)
-        settings = self._images | {"FOLDER": f"{self._folder}/server/shop"}
+        self._write_settings(self._images)
+        self._copy("compose.yaml")
+        for name, value in self._images.items():
+            self.ssh(f"sed -i 's|^{name}=.*|{name}={value}|' .env")
+
+    def _write_settings(self, images: Mapping[str, str]) -> None:
+        """Write the runner's `.env`, for deployments with `DOCKER_HOST=ssh://`."""
+        settings = {**images, "FOLDER": f"{self._folder}/server/shop"}
         (self._checkout / ".env").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-        subprocess.run(["rsync", "-ac", "./", "server:shop"], cwd=self._checkout, env=self._runner, check=True)
+
+    def _copy(self, path: str) -> None:
+        subprocess.run(["rsync", "-ac", path, "server:shop/"], cwd=self._checkout, env=self._runner, check=True)
 
     def running(self, service: str) -> str:
         return str(self.engine.json(f"/containers/shop-{service}-1/json")["Config"]["Image"])
@@ -167,7 +178,8 @@ class Shop:
         """Deploy with `DOCKER_HOST=ssh://`, and freeze the connection while the web service is stopped."""
         with self.start("ssh", "-MN", "server") as master:
             self.engine.wait_for(lambda: not subprocess.call(["ssh", "-qO", "check", "server"], env=self._runner))
-            with self.start(*UPGRADE.split(), "-f", "compose.yaml") as client:
+            # Unlike a real runner, this one can see the server's Compose file, so it has to name its own with `-f`.
+            with self.start(*UPGRADE.split(), "-p", "shop", "-f", "compose.yaml") as client:
                 try:
                     next(line for line in client.stdout or () if re.search(r"shop-web-1\s+Recreated", line))
                     master.send_signal(signal.SIGSTOP)
