@@ -75,7 +75,7 @@ def test_a_copier_at_its_limit_is_replaced(engine: Engine, copier: int) -> None:
     options = ("fluentd-address=127.0.0.1:9", "fluentd-async=true", "fluentd-buffer-limit=2000000000")
     logging = ("--log-driver=fluentd", *(f"--log-opt={option}" for option in (*options, "cache-disabled=true")))
     engine.cli("run", "-d", *LARGE_ATTRIBUTE, *logging, "busybox", "seq", "10000")
-    engine.wait_for(lambda: copier not in engine.supervisors())
+    engine.wait_for(lambda: engine.supervisor_and_copier()[1] != copier)
     assert "the copier is out of memory" in (engine.exec_root / "supervisor.log").read_text()
     engine.cli("exec", "bystander", "sh", "-c", "echo still copied >/proc/1/fd/1")
     engine.wait_for(lambda: engine.out("logs", "bystander") == "still copied")
