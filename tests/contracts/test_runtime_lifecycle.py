@@ -36,7 +36,9 @@ async def test_output_is_in_the_log_by_stream_with_dockers_fields(port: RuntimeF
     [
         ("nosuchcmd", 127, 'exec: "nosuchcmd": executable file not found in $PATH'),
         ("/nosuchcmd", 127, 'exec: "/nosuchcmd": stat /nosuchcmd: no such file or directory'),
-        pytest.param("/etc", 126, 'exec: "/etc": is a directory', marks=pytest.mark.runc_since("1.2")),
+        pytest.param(
+            "/etc", 126, 'exec: "/etc": is a directory: permission denied', marks=pytest.mark.runc_since("1.2")
+        ),
         ("/etc/notes", 126, 'exec: "/etc/notes": permission denied'),
     ],
 )

@@ -35,8 +35,11 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
     lower = text.lower()
     if "executable file not found" in lower or "no such file or directory" in lower:
         code = 127
-    elif "permission denied" in lower or "is a directory" in lower:
+    elif "permission denied" in lower:
         code = 126
+    elif "is a directory" in lower:
+        code = 126
+        text += ": permission denied"  # The docker CLI chooses its exit code by these words.
     elif "not a directory" in lower:
         code = 127
         text += (
