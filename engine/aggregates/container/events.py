@@ -55,6 +55,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     track_record: TrackRecord = TrackRecord()
     is_superseded: bool = False
     resolved_binds: Mapping[str, ResolvedPath] = {}
+    recreated_binds: Mapping[str, int] = {}
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):

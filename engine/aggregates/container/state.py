@@ -497,6 +497,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         was_interrupted=was_interrupted,
         track_record=earlier.track_record,
         resolved_binds=earlier.resolved_binds,
+        recreated_binds=earlier.recreated_binds,
     )
 
 

@@ -83,13 +83,15 @@ def container(terms: Terms | None, state: ContainerState, networks: Networks, by
         key=state.container_id,
         name=state.name,
         was_running=was_running,
-        container=None if lost else _creation(state, terms.at),
+        container=None if lost else _creation(state, terms.at, was_running=was_running),
     )
     return terms.keep(removed, lost)
 
 
-def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
+def _creation(state: ContainerState, removed_at: int, *, was_running: bool) -> ContainerCreated:
     """Return the event that would create the container again. One that still runs is recorded as killed."""
+    # An undo starts a container that was running. Unlike a client's start, that must not accept a recreated folder.
+    undo_run = state.run + 1 if was_running else state.run
     earlier = EarlierRuns(
         run=state.run,
         exits=state.exits + state.alive,
@@ -105,6 +107,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
         resolved_binds=state.resolved_binds,
+        recreated_binds=dict.fromkeys(state.recreated_binds, undo_run),
         was_interrupted=state.was_interrupted or not is_stopped(state),
         track_record=state.track_record.relieved(removed_at) if state.alive else state.track_record,
     )

@@ -218,6 +218,17 @@ def test_only_a_start_by_a_client_accepts_a_folder_that_was_created_again(tmp_pa
         server.run("cd shop; docker restart shop-app-1; docker backup")
 
 
+@pytest.mark.parametrize("removal", ["docker stop shop-app-1; docker rm shop-app-1", "docker rm -f shop-app-1"])
+def test_an_undo_does_not_accept_a_folder_that_was_created_again(tmp_path: Path, removal: str) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service(volumes=["./data:/data"])})
+        server.run("docker stop shop-app-1; mv shop/data away; docker start shop-app-1")
+        server.run(f"{removal}; docker undo shop-app-1")
+        assert "was missing at a start" in server.run("cd shop; docker backup", 1)
+        server.run("cd shop; rmdir data; mv ../away data; docker restart shop-app-1; docker backup")
+
+
 def test_what_only_a_rollback_could_not_restore_does_not_fail_a_backup(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init")
