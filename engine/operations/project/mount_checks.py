@@ -10,6 +10,7 @@ from datetime import datetime
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import Folder, is_within
+from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.drivers.interfaces.host import MountChange, ProcessTable
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
@@ -130,7 +131,7 @@ class MountChecks:
             now = await self._paths.resolve(source)
             if redirect := find_redirect(source, now, earlier, writers_of_host(views)):
                 return redirect.message, ""
-        if await self._has_become_file(entry, mount, state):
+        if await self._has_become_file(inventory, entry, mount, state, earlier):
             return f"the folder {mount.source} of {state.name} was replaced by a file", "Move it back."
         if not state.has_been_started or not _is_checked(inventory, entry, mount):
             return None
@@ -166,10 +167,15 @@ class MountChecks:
             )
         return None
 
-    async def _has_become_file(self, entry: Entry, mount: Mount, state: ContainerState) -> bool:
-        """Return whether a running container has a folder at a source that is now a file of any type."""
-        if entry.kind is not Kind.FILE or entry.category is Category.EXCLUDED or not state.alive:
+    async def _has_become_file(
+        self, inventory: Inventory, entry: Entry, mount: Mount, state: ContainerState, earlier: ResolvedPath | None
+    ) -> bool:
+        """Return whether a container's last start has mounted a folder from a source that is now a file of any type."""
+        if entry.kind is not Kind.FILE or entry.category is Category.EXCLUDED:
             return False
+        if not state.alive:
+            # `-v` creates a folder in place of a forgotten file, and an upgrade is how the service then gets the file.
+            return earlier is not None and earlier.is_folder and inventory.purpose is not Purpose.UPGRADE
         if await self._change_of(entry, mount, state) is MountChange.NONE:
             return False
         return bool((await self._container_files.stat(state.container_id, mount.path)).mode & _GO_MODE_DIRECTORY)

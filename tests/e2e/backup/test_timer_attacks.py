@@ -119,6 +119,27 @@ def test_a_file_in_place_of_the_folder_of_another_project_fails_its_backup(serve
     assert "was replaced by a file" in server.run("docker backup --all", 1)
 
 
+@pytest.mark.parametrize("is_volume", [False, True], ids=["bind", "volume that binds a folder"])
+def test_a_file_in_place_of_the_folder_of_a_stopped_container_fails_its_backup(
+    server: SharedServer, is_volume: bool
+) -> None:
+    server.run("mkdir -p share/docs; echo text > share/docs/file; touch share/settings")
+    deploy(server, "../share:/mnt")
+    bound = {"driver_opts": {"type": "none", "o": "bind", "device": server.run("realpath share/docs").strip()}}
+    mounts = ["docs:/docs" if is_volume else "../share/docs:/docs", "../share/settings:/settings"]
+    server.deploy("docs", {"app": service(volumes=mounts)}, volumes={"docs": bound} if is_volume else {})
+    server.run("docker stop docs-app-1; docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; touch /mnt/docs'")
+    assert "was replaced by a file" in server.run("docker backup --all", 1)
+    server.run("rm share/docs; mv share/hidden share/docs; docker backup --all")
+
+
+def test_a_service_can_get_a_file_in_place_of_the_folder_that_its_start_has_created(server: SharedServer) -> None:
+    server.deploy("docs", {"app": service(volumes=["./settings:/settings"])})
+    server.run("cd docs; docker compose stop; rmdir settings; echo text > settings")
+    assert "was replaced by a file" in server.run("cd docs; docker backup", 1)
+    server.run("cd docs; docker compose up -d --force-recreate; docker backup")
+
+
 def test_an_env_file_without_an_end_does_not_hold_up_the_restore_of_other_projects(server: SharedServer) -> None:
     deploy(server, ".:/mnt")
     server.deploy("zoo", {"app": service()})
@@ -192,7 +213,8 @@ def test_a_restore_gives_no_start_command_that_would_follow_a_containers_link(se
     assert "wiki && docker compose" in output and "www && docker compose" in output
 
 
-def test_a_pipe_in_place_of_the_folder_of_a_stopped_project_fails_its_backup(server: SharedServer) -> None:
+def test_a_pipe_in_place_of_the_file_of_a_stopped_project_fails_its_backup(server: SharedServer) -> None:
+    server.run("echo text > share")
     server.deploy("docs", {"app": service(volumes=["../share:/docs"])})
     server.run("docker backup --all; docker stop docs-app-1; mv share hidden; mkfifo share")
     assert "share, which is now a pipe" in server.run("docker backup --all", 1)

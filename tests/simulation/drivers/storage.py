@@ -333,7 +333,7 @@ class SimulatedHostPaths(Part):
     async def used_by_docker(self, service: str, folders: object) -> None:
         """A simulated host has no Docker."""
 
-    async def ensure(self, path: str, *, create: bool) -> None:
+    async def ensure(self, path: str, *, create: bool) -> bool:
         def ensure() -> None:
             if self.machine.folder_identities.get(path) == "":
                 if not create:
@@ -341,6 +341,7 @@ class SimulatedHostPaths(Part):
                 self.machine.folder_identities[path] = "created"
 
         await self.perform("ensure path", ensure)
+        return True
 
     async def owner(self, path: str) -> tuple[int, int]:
         return await self.perform("examine path", lambda: (1000, 1000))

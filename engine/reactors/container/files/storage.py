@@ -108,30 +108,39 @@ class ContainerStorage:
         """
         await self.mounts.wait_for_data(state)
         resolved_binds = await self.resolve_binds(state)
+        folders = set()
         for point in state.mounts:
             if point.type == "volume":
                 await self.mounts.mount(VolumeName(point.name))
+                folders.add(bind_source(point, self._store.views))
             elif point.type == "bind":
-                await self._ensure_bind(state, point, correlation)
+                if await self._ensure_bind(state, point, correlation):
+                    folders.add(point.source)
                 if is_propagation_requested(point, state.host):
                     await self._paths.check_propagation(point.source, point.propagation)
             elif point.layers:
                 await self.unpack_image(point.layers)
         await self._check_not_used_by_docker(state)
+        for source in folders & resolved_binds.keys():
+            resolved_binds[source] = replace(resolved_binds[source], is_folder=True)
         points = (_at_real_path(point, resolved_binds) for point in state.mounts)
         return PreparedMounts(self.sources(points), resolved_binds)
 
-    async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> None:
-        """Create a missing source as Docker does, and record it if an earlier run could have written data there."""
+    async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> bool:
+        """Create a missing source as Docker does, and return whether the source is a folder.
+
+        The creation is recorded if an earlier run could have written data there.
+        """
         may_have_data = point.create_source and point.rw and state.has_been_started
         try:
-            await self._paths.ensure(point.source, create=point.create_source and not may_have_data)
+            return await self._paths.ensure(point.source, create=point.create_source and not may_have_data)
         except DriverError as error:
             if not may_have_data or error.kind is not ErrorKind.INVALID:
                 raise
             await self._paths.ensure(point.source, create=True)
             report = ReportBindRecreated(container_id=state.container_id, run=state.run, source=point.source)
             await self._store.report_with_retry(NAME, correlation, report)
+            return True
 
     async def resolve_binds(
         self, state: ContainerState, is_removed: Callable[[str], bool] = lambda _: False
