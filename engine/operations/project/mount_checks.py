@@ -30,6 +30,7 @@ _REPLACED = (MountChange.DELETED, MountChange.MOVED)
 _GO_MODE_DIRECTORY = 1 << 31
 _TEMPORARY = "/tmp/"  # noqa: S108 - not opened
 """Most systems empty it at each boot."""
+_SECRETS = "/run/secrets/"
 _JOURNAL_SUFFIXES = ("-wal", ".wal", "-journal")
 
 
@@ -67,9 +68,9 @@ class MountChecks:
         """Return the files and folders of which a running container has a former one, as after an edit or an rsync."""
         found = []
         for entry in inventory:
-            if entry.kind is Kind.VOLUME or entry.category in _UNCHECKED or entry.obstacle is not None:
+            if entry.kind is Kind.VOLUME or entry.obstacle is not None:
                 continue
-            for mount in entry.mounts:
+            for mount in (mount for mount in entry.mounts if _belongs_to_project(entry, mount)):
                 state = self._store.views.containers.get(mount.container_id)
                 if state is not None and state.alive and await self._change_of(entry, mount, state) in _REPLACED:
                     found.append(ReplacedSource(mount.source, mount.service, state.name))
@@ -199,6 +200,13 @@ class MountChecks:
         if mount.is_writable:
             return True
         return change is MountChange.MOVED and await self._files.is_empty(data_of(entry))
+
+
+def _belongs_to_project(entry: Entry, mount: Mount) -> bool:
+    """Return whether a source is one of the project's own. A secret is, also if it lies in /etc/ssl."""
+    if entry.category is Category.SYSTEM:
+        return mount.path.startswith(_SECRETS)
+    return entry.category not in _UNCHECKED
 
 
 def _is_checked(inventory: Inventory, entry: Entry, mount: Mount) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -177,6 +178,28 @@ def test_a_new_content_of_a_config_or_a_secret_is_not_called_up_to_date(tmp_path
         assert host.engine.out("exec", "shop-app-1", "cat", "/prices", "/run/secrets/key") == "$2 grüß\npa$$word new"
         host.engine.cli("exec", "shop-app-1", "sed", "-i", "s/2/3/", "/prices")
         assert "shop is up to date" in host.run("shop", *DEPLOY)
+
+
+def test_a_replaced_secret_in_a_system_path_is_not_called_up_to_date(host: SharedHost) -> None:
+    with TemporaryDirectory(dir="/etc/ssl") as folder:
+        secret, certificates = Path(folder, "key"), Path(folder, "authorities")
+
+        def replace_file(path: Path, content: str) -> None:
+            path.unlink(missing_ok=True)
+            path.write_text(content)
+
+        replace_file(secret, "old")
+        replace_file(certificates, "old")
+        app = host.service(secrets=["key"], volumes=[f"{certificates}:{certificates}:ro"])
+        host.write("shop/compose.yaml", {"services": {"app": app}, "secrets": {"key": {"file": str(secret)}}})
+        host.run("shop", "compose", "up", "-d")
+        replace_file(certificates, "new")
+        assert "shop is up to date" in host.run("shop", *DEPLOY)
+        replace_file(secret, "new")
+        assert "run `docker restart shop-app-1`" in host.run("shop", *DEPLOY, code=1)
+        host.engine.cli("restart", "shop-app-1")
+        assert "shop is up to date" in host.run("shop", *DEPLOY)
+        assert host.engine.out("exec", "shop-app-1", "cat", "/run/secrets/key") == "new"
 
 
 def test_a_file_that_the_servers_env_names_is_not_dropped_after_a_careless_up(host: SharedHost) -> None:
