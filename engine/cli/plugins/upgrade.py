@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
-from engine.cli.plugins.backup.objects import id_of_image
+from engine.cli.plugins.backup.objects import id_of_image, labels_of_image
 from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
@@ -28,7 +28,7 @@ from engine.cli.plugins.compose_files import check_same_deployment, invocation_o
 from engine.cli.plugins.copied_files import outdated_files
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.cli.plugins.projects import duration_of, first_containers, projects_in_folder, service_containers
+from engine.cli.plugins.projects import COMPOSE, duration_of, first_containers, projects_in_folder, service_containers
 from engine.cli.plugins.upgrade_all import upgrade_all
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
@@ -203,12 +203,18 @@ class _Run:
                 if self._compose.run("build", name):
                     failed.append(name)
                 image = compose_model.image_of(self._model, name)
-                results[image] = id_of_image(self._client, image)
+                image_id = id_of_image(self._client, image)
+                if name in failed or not self._is_of_other_project(image_id):
+                    results[image] = image_id
         finally:  # The tags go back only now, because one image may be built from another.
             built = self._client.post_json(_path(self.name, "built"), {"Images": images})
         if moved := [tag for tag, image_id in built.items() if image_id not in results.values()]:
             raise CommandError(f"Another command has moved {moved[0]} meanwhile. Let no two projects build that name.")
         return {"FailedBuilds": failed, "Built": built}
+
+    def _is_of_other_project(self, image_id: str) -> bool:
+        """Return whether Compose has built an image for another project, whose build may have ended just after ours."""
+        return labels_of_image(self._client, image_id).get(COMPOSE + "project", self.name) != self.name
 
     def _follow(self, request: Mapping[str, object]) -> Any:
         """Run the upgrade. Compose runs in a thread, because the engine may end the upgrade meanwhile."""

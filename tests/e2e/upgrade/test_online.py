@@ -9,8 +9,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from tests.support.clients.buildx import install_buildx
 from tests.support.engine import COMMAND_S
 from tests.support.plugins.servers import socket_beside
+from tests.support.servers.registry import tool
 from tests.support.upgrade.shared_host import ALICE, SharedHost, shared_host
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -155,6 +157,22 @@ def test_an_image_that_another_project_has_built_meanwhile_is_not_deployed(host:
         with gate.accept()[0]:
             host.run("staging", "compose", "build")
     assert "has moved docker.io/library/site:latest meanwhile" in job.result() and host.starts() == starts
+
+
+def test_an_image_that_another_project_tags_right_after_the_build_is_not_deployed(tmp_path: Path) -> None:
+    with shared_host(tmp_path, is_current=False) as host:  # The current Compose cannot use Debian's buildx.
+        install_buildx(host.engine)
+        for project, image in (("shop", "site"), ("staging", "staged")):
+            host.write(f"{project}/Dockerfile", f"FROM {host.image}\nENV STAGE={project}")
+            start(host, project, image=image, build=".", pull_policy="build")
+        plugin = Path(host.engine.environment["DOCKER_CONFIG"], "cli-plugins/docker-compose")
+        compose = plugin.rename(tmp_path / "docker-compose")
+        retag = f'case "$*" in *" build app") {tool("docker")} tag staged site;; esac'
+        plugin.write_text(f'#!/bin/sh\n{compose} "$@" || exit\n{retag}\n')
+        plugin.chmod(0o755)
+        starts = host.starts()
+        assert "has moved docker.io/library/site:latest meanwhile" in host.run("shop", *DEPLOY, code=1)
+        assert host.starts() == starts
 
 
 @pytest.mark.parametrize("is_current", [True, False], ids=["current Compose", "Compose of Debian"])
