@@ -143,7 +143,7 @@ def test_a_kept_container_has_its_settings_and_runs(
     )
     settings |= {"networks": attached("net"), "host": HostConfig(privileged=True), "config": ContainerConfig(image="a")}
     by = Requester(actor=TERMS.by.actor, correlation=TERMS.by.correlation) if was_stopped else None
-    runs = distinct("run", "started_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints")
+    runs = distinct("started_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints") | {"run": 7}
     runs |= {"exits": 1, "finished_at": 50, "track_record": TrackRecord(first_started_at=2, stopped_by=by)}
     state = container(created_at=3, last_addresses="last", needs_copy_up=True, **settings | runs | fields)
     (command,) = keeping.container(TERMS, state, views.networks, by)
