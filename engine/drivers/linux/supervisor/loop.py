@@ -41,7 +41,7 @@ class Loop:
     """Calls handlers for ready descriptors and for deadlines. `on_error` gets their exceptions."""
 
     def __init__(self, on_error: Callable[[Exception], None] = print_exception) -> None:
-        self._on_error = on_error
+        self.on_error = on_error
         self._epoll = select.epoll()
         self._watched: dict[int, Watched] = {}
         self._timers: dict[object, tuple[float, Callable[[], None]]] = {}
@@ -104,7 +104,7 @@ class Loop:
                     try:
                         call()
                     except Exception as error:
-                        self._on_error(error)
+                        self.on_error(error)
 
     def _call(self, fd: int, watched: Watched, events: int) -> None:
         try:
@@ -112,7 +112,7 @@ class Loop:
         except Exception as error:
             watched.failures += 1
             if watched.failures <= FAILURES_MAX:
-                self._on_error(error)
+                self.on_error(error)
             if watched.failures >= FAILURES_MAX and self._watched.get(fd) is watched:
                 self._suspend(fd, watched)
         else:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import _thread
 import os
 import select
-import sys
 import time
 
 TYPE_CHECKING = False
@@ -69,8 +68,8 @@ class Pipes:
             self._loop_thread_id = _thread.get_native_id()
             self._start_watchdog()
             self._run()
-        except Exception:
-            sys.excepthook(*sys.exc_info())
+        except Exception as error:
+            self._loop.on_error(error)
             os._exit(1)  # the supervisor starts another copier
 
     def _start_watchdog(self) -> None:
