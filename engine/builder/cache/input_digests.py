@@ -82,13 +82,18 @@ class InputDigests:
         )
         return file_digests[name]
 
+    async def check_pattern(self, build: Build, result: Result, edge: Input, selection: Selection) -> None:
+        """Check a wildcard that is no part of a key as `digest` checks the others. Raises DriverError."""
+        if _is_pattern(selection):
+            await self._digest_files(build, result, edge, (selection,))
+
     async def _digest_files(self, build: Build, result: Result, edge: Input, selections: tuple[Selection, ...]) -> str:
         tree = await result.tree(edge.index)
         source = None if result.key else build.pins.get(Digest(edge.digest))
         async with self._locks.hold(f"{build.build_id} {edge.digest}"):
             digests = await self._digests_of(tree, selections, build.selections.pop(edge, ()))
         for selection, digest in zip(selections, digests, strict=True):
-            is_pattern = selection.wildcard and not _is_literal(selection.path)
+            is_pattern = _is_pattern(selection)
             if not digest and is_pattern and not build.settings.is_classic:
                 await self._require_directory(tree, selection.path)
             if not digest and not is_pattern and selection.path not in ACCOUNT_FILES:
@@ -125,6 +130,10 @@ class InputDigests:
         for files, digest in digests.items():
             self._digests.add((tree, files), digest)
         return digests
+
+
+def _is_pattern(selection: Selection) -> bool:
+    return selection.wildcard and not _is_literal(selection.path)
 
 
 def _is_literal(path: str) -> bool:

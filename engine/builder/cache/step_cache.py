@@ -38,7 +38,7 @@ from engine.builder.results import Deferred, ImportedStep, Result, ResultWithdra
 from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
 from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import Graph, Vertex
-from engine.formats.llb.keys import Ingredients, identity, recipe, settings
+from engine.formats.llb.keys import Ingredients, copies_from_whole_inputs, identity, recipe, settings
 from engine.formats.llb.operations import Diff, Exec, File, Merge, MountType, Source
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, Rejected
@@ -84,6 +84,8 @@ class StepCache:
             await self._input_digests.digest(build, reading, result, edge, file_digests)
             for reading, result, edge in zip(step_recipe.readings, inputs, vertex.inputs, strict=True)
         ]
+        for index, selection in copies_from_whole_inputs(vertex):
+            await self._input_digests.check_pattern(build, inputs[index], vertex.inputs[index], selection)
         plain_digests = [
             identity(result.plain_key, edge.index) if result.plain_key and not reading.selections else digest
             for reading, result, edge, digest in zip(

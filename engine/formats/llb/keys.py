@@ -137,6 +137,19 @@ def selections_by_input(vertex: Vertex) -> Mapping[int, tuple[Selection, ...]]:
     return {}
 
 
+def copies_from_whole_inputs(vertex: Vertex) -> Iterator[tuple[int, Selection]]:
+    """Yield the input and the source of each copy that `selections_by_input` lacks, because that input is read whole.
+
+    An example is `COPY --from=base` as the first instruction after `FROM base`.
+    """
+    if isinstance(vertex.operation, File):
+        selected = selections_by_input(vertex)
+        for action in vertex.operation.actions:
+            index = action.secondary_input
+            if action.copy is not None and 0 <= index < len(vertex.inputs) and index not in selected:
+                yield index, next(_copy_selections(action.copy))
+
+
 def settings(vertex: Vertex) -> dict[str, str]:
     """Return a checksum for each variable (`$NAME`) and setting of a process, to tell later which one has changed.
 

@@ -499,6 +499,12 @@ def test_a_wildcard_needs_its_directory_except_with_the_classic_builder(engine: 
     build(engine, write(tmp_path, {"target/app.jar": "code"}))
 
 
+def test_a_wildcard_needs_its_directory_also_in_the_stages_own_base(engine: Engine, tmp_path: Path) -> None:
+    build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY --from=busybox /bin/s[h] /bin/*.jar /app/"}))
+    write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY --from=busybox /target/*.jar /app/"})
+    assert "lstat /target: no such file or directory" in build(engine, tmp_path, check=False)
+
+
 def test_the_variable_of_a_missing_optional_secret_is_empty(engine: Engine, tmp_path: Path) -> None:
     dockerfile = 'FROM busybox\nRUN --mount=type=secret,id=token,env=TOKEN set -u; test -z "$TOKEN"'
     build(engine, write(tmp_path, {"Dockerfile": dockerfile}))
