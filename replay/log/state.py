@@ -223,9 +223,8 @@ def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int
         deciders = [*deciders, *(decider for decider in (IMAGE_NAME, MANIFEST) if decider not in deciders)]
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
     log_deciders = SWARM_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
-    living = states.live_states_at(
-        reader.archive, [candidate for candidate in deciders if candidate in log_deciders], position
-    )
+    wanted: list[Decider[Any]] = [candidate for candidate in deciders if candidate in log_deciders]
+    living = states.live_states_at(reader.archive, wanted, position)
     engine_state = StateAt({decider.name: decider for decider in deciders})
     for stream, state in living.states.items():
         engine_state.put(stream, state)

@@ -33,6 +33,10 @@ from engine.formats.llb.operations import Platform
 from engine.lib.errors import Reason, Rejected
 
 
+def _fields_of(message: msgspec.Struct, **replacements: Any) -> dict[str, Any]:
+    return asdict(message) | replacements
+
+
 class EncodedRequest(msgspec.Struct, frozen=True):
     """A `Request` whose graphs are definitions."""
 
@@ -45,11 +49,11 @@ class EncodedRequest(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, request: Request) -> EncodedRequest:
         inputs = {name: to_definition(graph) for name, graph in request.inputs.items()}
-        return cls(**asdict(request) | {"inputs": inputs})
+        return cls(**_fields_of(request, inputs=inputs))
 
     def decode(self) -> Request:
         inputs = {name: from_definition(definition) for name, definition in self.inputs.items()}
-        return Request(**asdict(self) | {"inputs": inputs})
+        return Request(**_fields_of(self, inputs=inputs))
 
 
 class _ReadFiles(msgspec.Struct, frozen=True, tag=True):
@@ -71,12 +75,12 @@ class _Image(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, image: BuiltImage) -> _Image:
         scanned = {name: to_definition(graph) for name, graph in image.scanned.items()}
-        return cls(**asdict(image) | {"graph": to_definition(image.graph), "scanned": scanned})
+        return cls(**_fields_of(image, graph=to_definition(image.graph), scanned=scanned))
 
     def decode(self) -> BuiltImage:
         scanned = {name: from_definition(definition) for name, definition in self.scanned.items()}
         graph = from_definition(self.graph, self.listing.earlier)
-        return BuiltImage(**asdict(self) | {"graph": graph, "scanned": scanned})
+        return BuiltImage(**_fields_of(self, graph=graph, scanned=scanned))
 
 
 class _Outcome(msgspec.Struct, frozen=True, tag=True):

@@ -172,7 +172,8 @@ class SpreadTree:
             for candidate in candidates:
                 groups.setdefault(node_property(candidate.node, labels[0]) or "", []).append(candidate)
             self._children = [SpreadTree(group, labels[1:]) for group in groups.values()]
-        self._heap = sorted((child.rank, index) for index, child in enumerate(self._children))
+        ranks = [child.rank for child in self._children]
+        self._heap = sorted((rank, index) for index, rank in enumerate(ranks))
 
     @property
     def rank(self) -> tuple[int, ...]:
