@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.drivers.linux.supervisor import kernel
 from replay.verify.hash_chain import verify
 from tests.crash.workload import ENDLESS, Workload, check_log, runs_of
 from tests.deadlines import DEADLINE_S
@@ -60,7 +61,7 @@ def run(engine: Engine, name: str, workload: Workload, *options: str) -> None:
 
 def kill_process(pid: int) -> None:
     """Kill a process of a container from outside, and wait until it has exited."""
-    descriptor = os.pidfd_open(pid)
+    descriptor = kernel.pidfd_open(pid)
     try:
         os.kill(pid, signal.SIGKILL)
         assert select.select([descriptor], [], [], DEADLINE_S)[0], "it does not die"

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import trio
 
 from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.sockets.accepting import accept_forever
@@ -127,7 +128,7 @@ def _context(credentials: Credentials, *, server: bool) -> ssl.SSLContext:
         context.verify_mode = ssl.CERT_NONE
     if credentials.key:
         # OpenSSL reads keys only from files, so this one is in memory and private.
-        with os.fdopen(os.memfd_create("certificate", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+        with os.fdopen(kernel.memfd_create("certificate"), "wb", buffering=0) as file:
             file.write(credentials.key + credentials.certificate)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context

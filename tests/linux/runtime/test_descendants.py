@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from engine.drivers.linux.runtime import descendants
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.kernel import status_fields
 
 
@@ -21,7 +22,7 @@ def test_the_event_loop_does_not_read_the_status_of_a_process(monkeypatch: pytes
         readers.add(threading.current_thread())
         return status_fields(pid)
 
-    monkeypatch.setattr(descendants, "status_fields", read)
+    monkeypatch.setattr(kernel, "status_fields", read)
     with subprocess.Popen(["sleep", "30"]) as process:
         trio.run(descendants.kill, process.pid)
     assert process.returncode == -signal.SIGKILL

@@ -12,6 +12,7 @@ import trio
 import trio.testing
 
 from engine.drivers.linux.runtime.driver import LinuxRuntime
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S
 from tests.support.processes import content, everybody
@@ -42,7 +43,7 @@ async def test_a_shutdown_is_answered_although_the_supervisor_leaves_a_request_u
         await nursery.start(runtime.run)
         started = (pid for pid, title in everybody("cmdline") if f"{tmp_path}/exec\0".encode() in title)
         (pid,) = (pid for pid in started if content(pid, "comm") == b"supervisor\n")
-        with open(os.pidfd_open(pid)) as process:
+        with open(kernel.pidfd_open(pid)) as process:
             os.kill(pid, signal.SIGSTOP)
             async with trio.open_nursery() as requests:
                 for request in (runtime.shutdown, *[ask_too_late] * 100):

@@ -23,6 +23,7 @@ from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
 from engine.drivers.linux.storage import git
 from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.confinement import landlock
 from engine.lib.errors import DriverError
 from tests.architecture.imports import ROOT
@@ -88,7 +89,7 @@ async def test_a_worker_cannot_escape_its_root(launcher: Launcher, tree: Path) -
             f"os.kill({os.getpid()}, 0)",
             "os.kill(-1, 0)",
             "checked(libc.fcntl(os.open(tree + '/own', os.O_RDWR), 1024, 1))",  # F_SETLEASE
-            f"os.pidfd_open({os.getpid()})",
+            f"checked(libc.syscall(434, {os.getpid()}, 0))",  # pidfd_open
             f"os.getpriority(os.PRIO_PROCESS, {os.getpid()})",
             f"socket.socket().connect({server.getsockname()})",
             "socket.socket(socket.AF_UNIX)",
@@ -227,7 +228,7 @@ def test_workers_and_their_cgroups_end_with_the_engine() -> None:
             engine.stdout.readline()
             (worker,) = workers_below(engine.pid)
             cgroup = PREFIX + Path(f"/proc/{worker}/cgroup").read_text().partition(PREFIX)[2].split()[0]
-            pidfds = [os.pidfd_open(pid) for pid in descendants(engine.pid)]
+            pidfds = [kernel.pidfd_open(pid) for pid in descendants(engine.pid)]
         finally:
             engine.kill()
     for pidfd in pidfds:

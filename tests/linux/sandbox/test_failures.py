@@ -17,6 +17,7 @@ from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, SandboxError, Task
 from engine.drivers.linux.sandbox.protocol import DESCRIPTORS_MAX
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
 from tests.support.processes import children, descendants
 from tests.support.security.workers import INTRUDER, MOST_RIGHTS, launcher, run_code, workers_below
@@ -27,7 +28,7 @@ RUN_CODE = Task(f"{INTRUDER}:run_code", dict, object, MOST_RIGHTS)
 
 
 async def kill(pid: int) -> None:
-    with open(os.pidfd_open(pid), "rb", buffering=0) as pidfd:
+    with open(kernel.pidfd_open(pid), "rb", buffering=0) as pidfd:
         os.kill(pid, signal.SIGKILL)
         await trio.lowlevel.wait_readable(pidfd)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import signal
 import socket
 from functools import partial
@@ -14,6 +13,7 @@ import trio
 import trio.testing
 
 from engine.drivers.linux.runtime import connection, driver
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.protocol import messages
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S
@@ -136,7 +136,7 @@ async def test_a_request_that_finds_no_descriptor_does_not_keep_the_supervisor(
     def fail(*arguments: object) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(os, "memfd_create", fail)
+    monkeypatch.setattr(kernel, "memfd_create", fail)
     with pytest.raises(DriverError, match="Too many open files"):
         await port.runtime.start(port.launch("true", env=(f"LARGE={'x' * 100_000}",)))
     await until_dismissed(port)

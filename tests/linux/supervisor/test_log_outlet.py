@@ -24,6 +24,7 @@ from engine.aggregates.values.logging.subject import LogSubject
 from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging import connect, fluentd
 from engine.drivers.linux.logging.servers import queue, server
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.logs import dial, secure
 from engine.drivers.linux.supervisor.logs.fluentd import open_fluentd
 from engine.drivers.linux.supervisor.logs.journald import send_as_file
@@ -370,7 +371,7 @@ async def test_a_server_whose_host_has_forgotten_the_connection_is_noticed(
 
 def test_a_dropped_entry_does_not_rewrite_the_spool(loop: Loop, listening: Listening) -> None:
     listening.close()
-    spool_fd = os.memfd_create("spool")
+    spool_fd = kernel.memfd_create("spool")
     rules = {**queue({}, patience=1, **ONCE), "limit": 10_000}
     spec = {"server": listening.server, "queue": rules, "spool_fd": spool_fd}
     sender = Outlet(served(spec, loop), -1, loop, lambda: None)
@@ -387,7 +388,7 @@ def test_a_dropped_entry_does_not_rewrite_the_spool(loop: Loop, listening: Liste
 
 def test_queued_entries_are_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
     """The first copier is killed; the supervisor has kept the data that its server had not accepted."""
-    spool_fd = os.memfd_create("spool")
+    spool_fd = kernel.memfd_create("spool")
     listening.close()
     rules = queue({}, patience=0, wait_s=0.02, wait_max_s=0.1)
     spec = {"server": listening.server, "queue": {**rules, "limit": 30_000}}
@@ -419,7 +420,7 @@ def test_queued_entries_are_found_by_the_next_copier(loop: Loop, listening: List
 )
 def test_a_spool_returns_all_unfinished_entries_after_any_sequence_of_operations(steps: list, limit: int) -> None:
     """Compared with a list; an incomplete entry at the end is ignored."""
-    fd = os.memfd_create("spool")
+    fd = kernel.memfd_create("spool")
     with unittest.mock.patch("engine.drivers.linux.supervisor.logs.spool.DEAD_SIZE_MAX", limit):
         spool, model = Spool(fd), []
         for count, entries in steps:

@@ -12,6 +12,7 @@ import sys
 import time
 from pathlib import Path
 
+from engine.drivers.linux.supervisor import kernel
 from tests.architecture.imports import ROOT
 from tests.deadlines import DEADLINE_S
 
@@ -42,12 +43,12 @@ def test_the_archive_worker_dies_with_its_engine(tmp_path: Path) -> None:
         locked.execute("BEGIN EXCLUSIVE")
         with subprocess.Popen([sys.executable, "-c", ENGINE, log, "--events=1"], cwd=ROOT) as engine:
             try:
-                sealer = os.pidfd_open(child_with(engine.pid, log))
-                signal.pidfd_send_signal(sealer, signal.SIGSTOP)
+                sealer = kernel.pidfd_open(child_with(engine.pid, log))
+                kernel.pidfd_send_signal(sealer, signal.SIGSTOP)
             finally:
                 engine.kill()
         has_ended = bool(select.select([sealer], [], [], DEADLINE_S)[0])
         if not has_ended:
-            signal.pidfd_send_signal(sealer, signal.SIGKILL)
+            kernel.pidfd_send_signal(sealer, signal.SIGKILL)
         os.close(sealer)
         assert has_ended

@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from engine.drivers.interfaces.host import Question
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.interpreter import python_command
 
@@ -51,7 +52,7 @@ class ReplayExplainer:
             command.append("--json")
         command += [f"--since={question.since}", "--", question.subject]
         time_zone = {"TZ": question.time_zone} if question.time_zone else {}
-        with open(os.memfd_create("answer"), "rb") as answer, open(os.memfd_create("errors"), "rb") as errors:  # noqa: ASYNC230 - in memory
+        with open(kernel.memfd_create("answer"), "rb") as answer, open(kernel.memfd_create("errors"), "rb") as errors:  # noqa: ASYNC230 - in memory
             process = await trio.lowlevel.open_process(
                 command,
                 stdin=subprocess.DEVNULL,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from signal import pidfd_send_signal
 
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.files import closing_fd
 
 _SHELLS = ("sh", "ash", "bash", "busybox", "dash")
@@ -26,9 +26,9 @@ def signal_programs(first_pid: int, pids: Sequence[int], signal: int) -> None:
             if _is_shell_without_handler(pid, signal) and str(pid) in parents.values():
                 shells.append(pid)
                 continue
-            with suppress(OSError), closing_fd(os.pidfd_open(pid)) as pidfd:
+            with suppress(OSError), closing_fd(kernel.pidfd_open(pid)) as pidfd:
                 if _status_field(pid, "PPid") == shell:  # Otherwise another process has got its pid.
-                    pidfd_send_signal(pidfd, signal)
+                    kernel.pidfd_send_signal(pidfd, signal)
 
 
 def _is_shell_without_handler(pid: int, signal: int) -> bool:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import IO, Protocol, cast
 
 from engine.drivers.interfaces.logs import LogEntry
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.rfc3339 import fixed_time
 
@@ -81,11 +82,11 @@ class LogSource:
         size = 0 if self.compressed else os.fstat(fd).st_size - self.file.tell()
         if not 0 < size <= size_max:
             return b""
-        data = bytearray(size)
         with contextlib.suppress(OSError):  # Some file systems do not support the flag.
-            if os.preadv(fd, [data], self.file.tell(), os.RWF_NOWAIT) == size:
+            data = kernel.pread_cached(fd, size, self.file.tell())
+            if len(data) == size:
                 self.file.seek(size, os.SEEK_CUR)
-                return bytes(data)
+                return data
         return b""
 
     def skip_all_but(self, lines: int) -> int:

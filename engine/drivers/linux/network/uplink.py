@@ -98,7 +98,7 @@ class Uplink:
     async def _run_once(self, name: str, inside: NamespaceThread, attempted: trio.Event) -> int:
         process = self._spawn(name)
         try:
-            with open(os.pidfd_open(process.pid), "rb", buffering=0) as ended:  # noqa: ASYNC230 - not a file
+            with open(kernel.pidfd_open(process.pid), "rb", buffering=0) as ended:  # noqa: ASYNC230 - not a file
                 with trio.move_on_after(READY_S):
                     while process.poll() is None and not await inside.call(_has_route):  # noqa: ASYNC110 - no event
                         await trio.sleep(POLL_S)

@@ -6,15 +6,13 @@ cgroups could move processes out of it. Source: proc_pid_stat(5), credentials(7)
 
 from __future__ import annotations
 
-import os
 import signal
 from contextlib import suppress
 
 import trio
 
 from engine.drivers.linux.host import listing
-from engine.drivers.linux.supervisor import cgroups
-from engine.drivers.linux.supervisor.kernel import status_fields
+from engine.drivers.linux.supervisor import cgroups, kernel
 from engine.lib.files import closing_fd
 
 _PARENT, _SESSION, _START_TIME = 4, 6, 22
@@ -29,7 +27,7 @@ async def kill(leader: int, freezer: str = "") -> None:
     Each is first moved into `freezer`, a cgroup of v1, because it cannot end in one that it has frozen.
     """
     with suppress(ProcessLookupError):
-        with closing_fd(os.pidfd_open(leader)) as pidfd:
+        with closing_fd(kernel.pidfd_open(leader)) as pidfd:
             await trio.to_thread.run_sync(_kill, leader, pidfd, freezer, limiter=_SCANS)
 
 
@@ -39,13 +37,13 @@ def _kill(leader: int, pidfd: int, freezer: str) -> None:
     Raises:
         ProcessLookupError: The leader has ended.
     """
-    start_time = status_fields(leader).get(_START_TIME, b"")
+    start_time = kernel.status_fields(leader).get(_START_TIME, b"")
     # All are stopped first, because the children of a killed process get another parent.
     start_times = {leader: start_time}
-    signal.pidfd_send_signal(pidfd, signal.SIGSTOP)  # This also proves that the start time is the leader's.
+    kernel.pidfd_send_signal(pidfd, signal.SIGSTOP)  # This also proves that the start time is the leader's.
     for _ in range(_ROUNDS_MAX):
         known = len(start_times)
-        others = listing.read_processes(lambda pid: {} if pid in start_times else status_fields(pid))
+        others = listing.read_processes(lambda pid: {} if pid in start_times else kernel.status_fields(pid))
         for pid, fields in others.items():
             if fields and (int(fields[_PARENT]) in start_times or int(fields[_SESSION]) in start_times):
                 start_times[pid] = fields[_START_TIME]
@@ -59,9 +57,9 @@ def _kill(leader: int, pidfd: int, freezer: str) -> None:
 def _send(pid: int, start_time: bytes, number: signal.Signals, freezer: str = "") -> None:
     """Send a signal, unless the pid belongs to another process by now."""
     with suppress(ProcessLookupError):
-        with closing_fd(os.pidfd_open(pid)) as pidfd:
-            if status_fields(pid).get(_START_TIME) == start_time:
+        with closing_fd(kernel.pidfd_open(pid)) as pidfd:
+            if kernel.status_fields(pid).get(_START_TIME) == start_time:
                 if freezer:
                     with suppress(OSError):  # It has ended.
                         cgroups.write(f"{freezer}/cgroup.procs", b"%d" % pid)
-                signal.pidfd_send_signal(pidfd, number)
+                kernel.pidfd_send_signal(pidfd, number)

@@ -29,6 +29,7 @@ from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.protocol import PACKET_BYTES_MAX, SCRATCH, Exit, Launch, Limit, Request
 from engine.drivers.linux.sandbox.trees import Bind, FieldEncoder
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.interpreter import python_command
 
@@ -361,7 +362,7 @@ class Launcher:
         server = self._disconnect()
         with trio.move_on_after(_KILL_TIMEOUT_S, shield=True):
             if server is not None and server.poll() is None:
-                with open(os.pidfd_open(server.pid), "rb", buffering=0) as pidfd:
+                with open(kernel.pidfd_open(server.pid), "rb", buffering=0) as pidfd:
                     await trio.lowlevel.wait_readable(pidfd)
                 server.poll()
 
@@ -397,7 +398,7 @@ class Launcher:
             channel, worker_channel = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             engine_ends.enter_context(channel)
             worker_ends.enter_context(worker_channel)
-            request_file = worker_ends.enter_context(open(os.memfd_create("request"), "wb"))
+            request_file = worker_ends.enter_context(open(kernel.memfd_create("request"), "wb"))
             request_file.write(json.dumps(request).encode())
             request_file.seek(0)
             reports, stderr = pipe(to_worker=False)

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from engine.drivers.linux.seccomp.compiler import compile_filter
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.confinement.plans import Confinement
 
 
@@ -161,7 +162,7 @@ def _seccomp_program(syscalls: frozenset[str], may_fork: bool, socket_families: 
         # Flags and locks, but no lease: it would make the engine wait when it opens the file.
         _allow_if("fcntl", 1, "LE", fcntl.F_SETLKW),
         _allow_if("fcntl", 1, "EQ", fcntl.F_DUPFD_CLOEXEC),
-        _allow_if("fcntl", 1, "EQ", fcntl.F_ADD_SEALS),
+        _allow_if("fcntl", 1, "EQ", kernel.F_ADD_SEALS),
         _allow_if("clone", 0, "MASKED_EQ", _CLONE_NAMESPACES | required_flags, required_flags),
         _allow_if("madvise", 2, "LT", _MADV_HWPOISON),
         *(_allow_if("ioctl", 1, "EQ", request) for request in _IOCTLS),

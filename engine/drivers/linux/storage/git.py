@@ -23,6 +23,7 @@ from engine.drivers.linux.sandbox.policy import FILE_CALLS, PROGRAM_CALLS, TREE_
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, OpenFile
 from engine.drivers.linux.storage.git_proxy import git_proxy
 from engine.drivers.linux.storage.tasks.fields import CheckoutFields, CommitInfo
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
 
 POLICY = Policy(
@@ -62,7 +63,7 @@ class LinuxRepositories:
                 stack.callback(os.close, agent.fd)
             known_hosts = None
             if repository.known_hosts:
-                known_hosts = OpenFile(os.memfd_create("known_hosts"))
+                known_hosts = OpenFile(kernel.memfd_create("known_hosts"))
                 stack.callback(os.close, known_hosts.fd)
                 os.write(known_hosts.fd, repository.known_hosts.encode())
             task = msgspec.structs.replace(CHECK_OUT, policy=_WITH_AGENT) if agent else CHECK_OUT

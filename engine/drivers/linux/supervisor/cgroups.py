@@ -12,7 +12,7 @@ import signal
 import time
 from itertools import groupby, islice
 
-from . import devices_bpf
+from . import devices_bpf, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -269,11 +269,11 @@ def _kill_listed(directory: str) -> None:
 
 def _kill_member(pid: int, cgroup_name: str) -> None:
     """Kill a listed process. It is checked after its pidfd is open, because the pid may have been reused."""
-    pidfd = os.pidfd_open(pid)
+    pidfd = kernel.pidfd_open(pid)
     try:
         with open(f"/proc/{pid}/cgroup", "rb") as cgroups:
             if os.fsencode(f"/{cgroup_name}") in cgroups.read():
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                kernel.pidfd_send_signal(pidfd, signal.SIGKILL)
     finally:
         os.close(pidfd)
 

@@ -2,6 +2,9 @@
 
 Owns libc through ctypes, and the numbers of system calls and flags. The engine uses this module too, so every call
 releases the interpreter lock. The calls that must keep it are in clone.py.
+
+Some of these exist in the standard library, but only if Python was compiled with a recent C library. Portable builds,
+such as those of conda-forge, lack them.
 """
 
 from __future__ import annotations
@@ -55,6 +58,12 @@ PR_SET_PDEATHSIG, PR_SET_DUMPABLE, PR_SET_KEEPCAPS, PR_SET_NO_NEW_PRIVS, PR_CAP_
 PR_CAP_AMBIENT_RAISE = 2
 SECCOMP_SET_MODE_FILTER = 1
 
+MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
+F_ADD_SEALS = 1033
+F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW, F_SEAL_WRITE = 1, 2, 4, 8
+RWF_NOWAIT = 8
+TCP_NOTSENT_LOWAT = 25
+
 IN_MODIFY = 2
 OPEN_RETRIES = 32
 
@@ -73,18 +82,22 @@ NUMBERS_BY_MACHINE = {
     "clone": (56, 220),
     "clone3": (435, 435),
     "close_range": (436, 436),
+    "copy_file_range": (326, 285),
     "fsconfig": (431, 431),
     "fsmount": (432, 432),
     "fsopen": (430, 430),
     "keyctl": (250, 219),
     "madvise": (28, 233),
+    "memfd_create": (319, 279),
     "mmap": (9, 222),
     "mount_setattr": (442, 442),
     "move_mount": (429, 429),
     "open_tree": (428, 428),
     "openat2": (437, 437),
     "pidfd_open": (434, 434),
+    "pidfd_send_signal": (424, 424),
     "pivot_root": (155, 41),
+    "preadv2": (327, 286),
     "seccomp": (317, 277),
     "setresuid": (117, 147),
 }
@@ -175,6 +188,38 @@ def pivot_root(new_root: bytes, put_old: bytes) -> None:
 
 def pidfd_open(pid: int) -> int:
     return _call("pidfd_open", pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    _call("pidfd_send_signal", pidfd, number, None, 0)
+
+
+def memfd_create(name: str, flags: int = 0) -> int:
+    """Return a close-on-exec descriptor of a new file in memory."""
+    return _call("memfd_create", name.encode(), flags | MFD_CLOEXEC)
+
+
+def copy_file_range(reader: int, writer: int, offset: int, size: int) -> int:
+    """Copy up to `size` bytes to the same offset in another file, and return their number. No file position changes."""
+    source, target = ctypes.c_int64(offset), ctypes.c_int64(offset)
+    while True:
+        try:
+            return _call("copy_file_range", reader, ctypes.addressof(source), writer, ctypes.addressof(target), size, 0)
+        except InterruptedError:
+            continue
+
+
+def pread_cached(fd: int, size: int, offset: int) -> bytes:
+    """Read up to `size` bytes, as far as they are in the page cache.
+
+    Raises:
+        BlockingIOError: The first byte is not in the cache.
+        OSError: The file system cannot read without waiting.
+    """
+    buffer = ctypes.create_string_buffer(size)
+    vector = struct.pack("PN", ctypes.addressof(buffer), size)
+    count = _call("preadv2", fd, vector, 1, offset, 0, RWF_NOWAIT)
+    return buffer.raw[:count]
 
 
 def map_shared(fd: int, size: int, *, inherited: bool = True) -> int:

@@ -33,6 +33,7 @@ from engine.drivers.linux.network.dns.resolver_process import CONNECTION_ERRORS,
 from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.supervisor.kernel import pidfd_open
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError
 
@@ -158,7 +159,7 @@ class LinuxResolver:
         if sandbox is None or sandbox.pidfd is not None:
             return
         try:
-            sandbox.pidfd = os.pidfd_open(pid)
+            sandbox.pidfd = pidfd_open(pid)
         except ProcessLookupError:
             return
         except OSError as error:

@@ -57,7 +57,7 @@ class ResolverProcess:
 
     def __init__(self, channel: socket.socket, pid: int, child: subprocess.Popen[bytes] | None = None) -> None:
         self._channel = channel
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = kernel.pidfd_open(pid)
         self._child = child
         self.outbox = protocol.Outbox(channel)
         self.version: str | None = None
@@ -105,7 +105,7 @@ class ResolverProcess:
     async def kill(self) -> None:
         """End the process and close the handle, even in a cancelled task."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            kernel.pidfd_send_signal(self._pidfd, signal.SIGKILL)
         with trio.CancelScope(shield=True, deadline=trio.current_time() + REPLY_TIMEOUT_S):
             await trio.lowlevel.wait_readable(self._pidfd)
         if self._child is not None:
@@ -183,7 +183,7 @@ def _cgroup_name(exec_root: Path) -> str:
 
 def _spawn(exec_root: Path, settings: protocol.Settings) -> subprocess.Popen[bytes]:
     """Start the resolver in a PID namespace of its own. The calling thread can start nothing else afterwards."""
-    with log_path(exec_root).open("ab") as log, open(os.memfd_create("settings"), "wb") as settings_file:
+    with log_path(exec_root).open("ab") as log, open(kernel.memfd_create("settings"), "wb") as settings_file:
         if log.tell() > protocol.LOG_BYTES_MAX // 2:
             log.truncate(0)
         settings_file.write(msgspec.json.encode(settings))

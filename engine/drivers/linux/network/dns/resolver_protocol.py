@@ -21,6 +21,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.egress import EgressPolicy
 from engine.drivers.interfaces.network import LinkAliases, NameRecord
 from engine.drivers.linux.sandbox.cgroups import Hierarchies
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.confinement.plans import Confinement
 
 LOG_BYTES_MAX = 1 << 20
@@ -195,7 +196,7 @@ def send(channel: socket.socket, message: Message, fds: Sequence[int] = ()) -> N
     if len(data) <= _PACKET_BYTES_MAX:
         socket.send_fds(channel, [data], fds)
         return
-    with open(os.memfd_create("message"), "wb") as memory_file:
+    with open(kernel.memfd_create("message"), "wb") as memory_file:
         memory_file.write(data)
         memory_file.flush()
         socket.send_fds(channel, [_IN_MEMORY_FILE], [*fds, memory_file.fileno()])

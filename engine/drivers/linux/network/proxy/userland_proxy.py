@@ -26,6 +26,7 @@ from engine.drivers.linux.network.proxy.hostports import let_in
 from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
 from engine.drivers.linux.network.proxy.routes import Route, client_of
 from engine.drivers.linux.network.proxy.udp_relay import UdpRelay
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.files import closing_fd
 from engine.lib.sockets.accepting import accept_forever
@@ -181,7 +182,7 @@ async def _copy(
 
 async def _flush(sock: socket.socket) -> None:
     """Wait until a socket has sent what it has accepted, which a reset would discard."""
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, kernel.TCP_NOTSENT_LOWAT, 1)
     await trio.lowlevel.wait_writable(sock)
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private, list_xattrs
+from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.confinement.plans import IdMaps, IdRanges
 from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
@@ -227,7 +228,7 @@ def has_same_data(first: int, second: int, size: int) -> bool:
 
 def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:
     try:
-        return os.copy_file_range(reader, writer, size, offset, offset)
+        return kernel.copy_file_range(reader, writer, offset, size)
     except OSError as error:
         if error.errno not in (errno.EXDEV, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS):
             raise

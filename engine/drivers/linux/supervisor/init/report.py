@@ -60,7 +60,7 @@ class Report:
         self._memory: list[int] = []
         try:
             for size in (NOTE_BYTES, PID_BYTES):
-                self._memory.append(os.memfd_create("report", os.MFD_CLOEXEC))
+                self._memory.append(kernel.memfd_create("report"))
                 os.ftruncate(self._memory[-1], size)
         except OSError:
             self.close()

@@ -12,6 +12,7 @@ import os
 import socket
 import struct
 
+from .. import kernel
 from ..protocol import wire
 from .json_file import timestamp
 from .outlet import Outlet
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 ERROR, INFO = b"3", b"6"
 NOT_LAST = b"CONTAINER_PARTIAL_LAST=false\nCONTAINER_PARTIAL_MESSAGE=true\n"
-ALL_SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
+ALL_SEALS = kernel.F_SEAL_SEAL | kernel.F_SEAL_SHRINK | kernel.F_SEAL_GROW | kernel.F_SEAL_WRITE
 
 
 def open_journald(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]) -> Remote:
@@ -67,12 +68,12 @@ def field(name: bytes, value: bytes) -> bytes:
 
 
 def send_as_file(sock: socket.socket, message: bytes) -> None:
-    memory = os.memfd_create("journal", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    memory = kernel.memfd_create("journal", kernel.MFD_ALLOW_SEALING)
     try:
         view = memoryview(message)
         while view:
             view = view[os.write(memory, view) :]
-        fcntl.fcntl(memory, fcntl.F_ADD_SEALS, ALL_SEALS)
+        fcntl.fcntl(memory, kernel.F_ADD_SEALS, ALL_SEALS)
         sock.sendmsg([b""], wire.ancillary((memory,)))
     finally:
         os.close(memory)

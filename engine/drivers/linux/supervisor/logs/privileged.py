@@ -9,6 +9,7 @@ import fcntl
 import os
 import zlib
 
+from .. import kernel
 from ..helper_process import in_helper_process
 from .dial import dial
 
@@ -151,7 +152,7 @@ def _read_tls_files(tls: LogPlan) -> tuple[str, tuple[int, ...]]:
     copies = []
     try:
         for path in filter(None, map(tls.get, TLS_FILES)):
-            copies.append(os.memfd_create("tls"))
+            copies.append(kernel.memfd_create("tls"))
             with open(path, "rb") as source, open(copies[-1], "wb", closefd=False) as copy:
                 copy.write(source.read(TLS_FILE_BYTES_MAX))
     except OSError as error:

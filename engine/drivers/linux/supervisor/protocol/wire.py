@@ -14,6 +14,8 @@ import marshal
 import os
 import socket
 
+from .. import kernel
+
 TYPE_CHECKING = False  # importing typing would double the size of the process; mypy knows this name
 if TYPE_CHECKING:
     from typing import Any
@@ -52,7 +54,7 @@ def pack(value: Any, fds: tuple[int, ...] = ()) -> tuple[bytes, tuple[int, ...],
     data = marshal.dumps(value, _MARSHAL_VERSION)
     if len(data) <= INLINE_MAX:
         return b"I" + data, fds, -1
-    memory = os.memfd_create("message", os.MFD_CLOEXEC)
+    memory = kernel.memfd_create("message")
     view = memoryview(data)
     try:
         while view:

@@ -124,10 +124,10 @@ def kill_first_process(claim: str) -> None:
         with open(claim, "rb") as file:
             recorded = file.read()
         pid = int(recorded.partition(b" ")[0])
-        pidfd = os.pidfd_open(pid)  # before the check, so that the signal goes to the process that was checked
+        pidfd = kernel.pidfd_open(pid)  # before the check, so that the signal goes to the process that was checked
         try:
             if _identity(pid) == recorded:
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                kernel.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
             os.close(pidfd)
     except (OSError, ValueError):

@@ -10,7 +10,7 @@ import os
 import struct
 import termios
 
-from .. import usage
+from .. import kernel, usage
 from ..init import child
 from ..init.report import Report
 from ..logs.privileged import open_cache, open_log
@@ -212,7 +212,7 @@ class Process:
         if self.log_fd < 0 and stdio["log"]["driver"] in FILES:
             self.log_fd = open_log(stdio["log"]["path"])
         if self.spool_fd < 0 and stdio["log"]["driver"] in SERVERS and not stdio["log"]["queue"]["lossy"]:
-            self.spool_fd = os.memfd_create("spool", os.MFD_CLOEXEC)
+            self.spool_fd = kernel.memfd_create("spool")
         fds: list[int] = []
         try:
             fds.extend(os.dup(fd) for fd in (*stream_fds, self.log_fd, self.spool_fd) if fd >= 0)
