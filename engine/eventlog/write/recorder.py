@@ -122,6 +122,7 @@ class LogRecorder(ArchiveAwareRecorder):
         self._stack.callback(connection.close)
         connection.execute(SMALL_CACHE)
         connection.execute("PRAGMA cache_spill=4096")  # a large commit still writes each page once
+        connection.execute("PRAGMA secure_delete=ON")  # removed history leaves no copy; the default varies by build
         return connection.cursor()
 
     def insert_events(
