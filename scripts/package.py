@@ -76,6 +76,16 @@ exit 127
 """Without it, an upgrade of the distribution would end in "file not found" for a command that exists."""
 
 
+def system_python() -> str:
+    """Return the version of Python that an installation on this machine uses, such as "3.11".
+
+    It is this interpreter's version if /usr/bin has that, and otherwise the version of /usr/bin/python3.
+    """
+    if Path(f"/usr/bin/python{OWN_PYTHON}").exists():
+        return OWN_PYTHON
+    return Path("/usr/bin/python3").resolve().name.removeprefix("python")
+
+
 def runtime_lock() -> str:
     """Return the entries of requirements.lock that the engine needs, without the tools of its developers."""
     extras = PROJECT["optional-dependencies"]
@@ -244,9 +254,9 @@ def _compile(folder: Path, python: str, installed_as: str) -> None:
 
 def install(scratch: Path, prefix: str, destination: str) -> None:
     """Install or upgrade. With a destination, only copy the files there."""
-    tree, target = scratch / "tree", Path(destination + prefix)
-    build = _lay_out(tree, prefix, OWN_PYTHON, build_wheel(scratch))
-    _compile(tree / UNPACKED, OWN_PYTHON, f"{prefix}/{HOME}/versions/{build}")
+    tree, target, python = scratch / "tree", Path(destination + prefix), system_python()
+    build = _lay_out(tree, prefix, python, build_wheel(scratch))
+    _compile(tree / UNPACKED, python, f"{prefix}/{HOME}/versions/{build}")
     _progress(f"Installing into {target}")
     home = target / HOME
     is_upgrade = (home / "current").exists()
@@ -321,7 +331,7 @@ def main() -> None:
     os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="ishmael-package-") as scratch:
         if arguments.verb == "deb":
-            python = arguments.python or OWN_PYTHON
+            python = arguments.python or system_python()
             deb(Path(scratch), arguments.output, python, arguments.version, arguments.architecture or "")
         elif arguments.verb == "install":
             install(Path(scratch), arguments.prefix, arguments.destdir)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 from importlib import metadata
+from pathlib import Path
 
 import pytest
 
 from engine.version import ENGINE_VERSION
-from scripts.package import bill_of_materials
+from scripts.package import bill_of_materials, system_python
 from scripts.pythons import PYTHONS
 from scripts.reference.address import ADDRESS, GUIDE, install_guide
 from scripts.release_notes import CHANGELOG, release_notes
@@ -28,6 +29,10 @@ def test_the_install_guide_has_the_address_of_the_project() -> None:
 
 def test_the_apt_repository_has_a_suite_for_each_python() -> None:
     assert re.findall(r"\w=(3\.\d+)", (ROOT / "scripts/apt-repository.sh").read_text()) == PYTHONS
+
+
+def test_a_package_is_by_default_for_a_python_that_the_system_has() -> None:
+    assert Path(f"/usr/bin/python{system_python()}").exists()
 
 
 def test_the_steps_of_the_owner_fit_on_a_short_page() -> None:

@@ -180,7 +180,7 @@ def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Pa
         assert expected <= set(wheel.namelist())
     assert "\ntrio==" in package.runtime_lock()
     assert "\npytest==" not in package.runtime_lock()
-    package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON, "1")
+    package.lay_out_files(tmp_path / "opt", "/opt", package.system_python(), "1")
     assert "ExecStart=/opt/bin/ishmaeld" in (tmp_path / "opt/lib/systemd/system/ishmael.service").read_text()
     assert (tmp_path / "opt/libexec/docker/cli-plugins/docker-why").readlink().parent == Path(
         "/opt/lib/ishmael/current/bin"
@@ -286,7 +286,7 @@ def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
     def install(build: str, dry_run_status: int = 0) -> int:
         for replaced in (tmp_path / package.UNPACKED, tmp_path / "bin", tmp_path / "libexec"):
             shutil.rmtree(replaced, ignore_errors=True)
-        engine = package.lay_out_files(tmp_path, str(tmp_path), package.OWN_PYTHON, build) / "engine"
+        engine = package.lay_out_files(tmp_path, str(tmp_path), package.system_python(), build) / "engine"
         engine.mkdir(parents=True)
         (engine / "__main__.py").write_text(STAND_IN % dry_run_status)
         (engine / "late.py").write_text(f"BUILD = {build!r}")
@@ -299,8 +299,6 @@ def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
         assert process.stdout.readline() == "started\n"
         return process
 
-    if not Path(f"/usr/bin/python{package.OWN_PYTHON}").exists():
-        pytest.skip("an installation uses the system's Python")
     assert install("first") == 0
     running = start()
     assert (install("second"), install("third"), install("refused", 1)) == (0, 0, 1)
@@ -392,7 +390,7 @@ def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervis
 
 
 def test_the_installed_pages_have_no_dead_links(tmp_path: Path) -> None:
-    package.lay_out_files(tmp_path, "/usr", package.OWN_PYTHON, "1")
+    package.lay_out_files(tmp_path, "/usr", package.system_python(), "1")
     links = [
         (page, target)
         for page in (tmp_path / "share/doc/ishmael").rglob("*.md")
