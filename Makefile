@@ -1,8 +1,9 @@
 # `make` lists the targets. They need Debian 12 or later, or Ubuntu 24.04 or later.
 
-# The distribution's own interpreter, which PACKAGES installs: it is built with profiles, and 1.5 times as fast as
-# others.
-PYTHON ?= /usr/bin/python3
+# The version of .python-version if this machine has it, and otherwise the distribution's, which PACKAGES installs.
+# Its real path, because the tests run it as other users, who may not be able to follow a link in a home folder.
+FIND_PYTHON := python$(file < .python-version) -c 'import ensurepip, os, sys; print(os.path.realpath(sys.executable))'
+PYTHON ?= $(shell $(FIND_PYTHON) 2>/dev/null || echo /usr/bin/python3)
 PREFIX ?= /usr/local
 # Only the command line names a trial. Some systems have NAME in the environment.
 NAME =
@@ -97,9 +98,9 @@ $(SYSTEM): Makefile
 
 # With -qq pip prints only errors. Its warnings are about the machine's settings and do not help a new user.
 # The mode `compat` only adds this folder to the path; the other one installs an import hook.
-$(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
+$(SETUP): requirements.lock pyproject.toml .python-version | $(SYSTEM)
 	@echo "Python packages, into $(VENV) (half a minute)"
-	@$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv --clear $(VENV)
 	@$(BIN)/pip install -qq --disable-pip-version-check --require-hashes -r requirements.lock
 	@$(BIN)/pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --editable . \
 	  --config-settings editable_mode=compat

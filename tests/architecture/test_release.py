@@ -27,8 +27,10 @@ def test_the_install_guide_has_the_address_of_the_project() -> None:
     assert "https://example.org/apt " in install_guide("https://example.org")
 
 
-def test_the_apt_repository_has_a_suite_for_each_python() -> None:
-    assert re.findall(r"\w=(3\.\d+)", (ROOT / "scripts/apt-repository.sh").read_text()) == PYTHONS
+def test_the_apt_repository_has_a_suite_for_each_python_of_a_distribution() -> None:
+    without_distribution = ["3.15"]
+    with_suite = re.findall(r"\w=(3\.\d+)", (ROOT / "scripts/apt-repository.sh").read_text())
+    assert with_suite + without_distribution == PYTHONS
 
 
 def test_a_package_is_by_default_for_a_python_that_the_system_has() -> None:
