@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
-from engine.cli.plugins.backup.objects import id_of_image, labels_of_image
+from engine.cli.plugins.backup.objects import find, id_of_image, labels_of_image
 from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
@@ -83,6 +83,8 @@ class _Run:
         arguments = self._arguments
         request = self._request() | {"Lock": lock_id}
         preview = self._preview(request)
+        if not (arguments.build or self._is_repeated):
+            self._check_no_image_of_other_project(preview["Selected"])
         if not (arguments.dry_run or self._is_repeated):
             request |= self._build(preview["Selected"], preview["Missing"], may_pull=not request["MinAge"])
         if preview["Registries"]:
@@ -204,7 +206,7 @@ class _Run:
                     failed.append(name)
                 image = compose_model.image_of(self._model, name)
                 image_id = id_of_image(self._client, image)
-                if name in failed or not self._is_of_other_project(image_id):
+                if name in failed or not self._other_builder(image_id):
                     results[image] = image_id
         finally:  # The tags go back only now, because one image may be built from another.
             built = self._client.post_json(_path(self.name, "built"), {"Images": images})
@@ -212,9 +214,29 @@ class _Run:
             raise CommandError(f"Another command has moved {moved[0]} meanwhile. Let no two projects build that name.")
         return {"FailedBuilds": failed, "Built": built}
 
-    def _is_of_other_project(self, image_id: str) -> bool:
-        """Return whether Compose has built an image for another project, whose build may have ended just after ours."""
-        return labels_of_image(self._client, image_id).get(COMPOSE + "project", self.name) != self.name
+    def _check_no_image_of_other_project(self, selected: Collection[str]) -> None:
+        """Refuse if a service with `build` would get an image that another project of this host has built.
+
+        An image from a registry is accepted, because CI may have built it under any project's name.
+        """
+        deployed = {row["ImageID"] for row in service_containers(self._client, self.name)}
+        for name, service in self._model["services"].items():
+            if name not in selected or "build" not in service or service.get("pull_policy") in ("build", "always"):
+                continue
+            image = compose_model.image_of(self._model, name)
+            inspected = find(self._client, "images", image)
+            if not inspected or inspected["Id"] in deployed or inspected.get("Identity", {}).get("Pull"):
+                continue
+            if (other := self._other_builder(inspected["Id"])) and service_containers(self._client, other):
+                raise CommandError(
+                    f"{name} would get the image {image}, which the project {other} has built. Remove `image` from "
+                    f"{name}, so that each project has its own, and use --build. To deploy that image, remove `build`."
+                )
+
+    def _other_builder(self, image_id: str) -> str:
+        """Return the other project for which Compose has built an image, or ""."""
+        project = labels_of_image(self._client, image_id).get(COMPOSE + "project", "")
+        return "" if project == self.name else project
 
     def _follow(self, request: Mapping[str, object]) -> Any:
         """Run the upgrade. Compose runs in a thread, because the engine may end the upgrade meanwhile."""

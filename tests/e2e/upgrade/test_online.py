@@ -175,6 +175,30 @@ def test_an_image_that_another_project_tags_right_after_the_build_is_not_deploye
         assert host.starts() == starts
 
 
+def test_an_image_that_another_project_has_built_earlier_is_not_deployed(tmp_path: Path) -> None:
+    def stage_of_shop() -> list[str]:
+        return [variable for variable in host.inspect("shop")["Config"]["Env"] if variable.startswith("STAGE=")]
+
+    with shared_host(tmp_path, "--upgrade-observation=1", is_current=False) as host:
+        install_buildx(host.engine)
+        for project in ("shop", "staging"):
+            host.write(f"{project}/Dockerfile", f"FROM {host.image}\nENV STAGE={project}")
+            host.write(f"{project}/compose.yaml", {"services": {"app": host.service(image="site", build=".")}})
+            host.run(project, "compose", "up", "-d", "--build")
+        for options in ((), ("--dry-run",), ("--online",)):
+            assert "which the project staging has built" in host.run("shop", "upgrade", *options, code=1)
+        host.run("staging", "upgrade")
+
+        own_name = {key: value for key, value in host.service(build=".").items() if key != "image"}
+        host.write("shop/compose.yaml", {"services": {"app": own_name}})
+        host.run("shop", "upgrade", "--build")
+        assert stage_of_shop() == ["STAGE=shop"]
+
+        host.write("shop/compose.yaml", {"services": {"app": host.service(image="site")}})
+        host.run("shop", "upgrade", "--pull", "missing")
+        assert stage_of_shop() == ["STAGE=staging"]
+
+
 @pytest.mark.parametrize("is_current", [True, False], ids=["current Compose", "Compose of Debian"])
 def test_a_new_content_of_a_config_or_a_secret_is_not_called_up_to_date(tmp_path: Path, is_current: bool) -> None:
     def write(price: int, key: str) -> None:
