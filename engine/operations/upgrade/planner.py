@@ -76,7 +76,8 @@ class UpgradePlanner:
             for name, service in request.services.items()
             if (image := views.images.get(images.id_of(service.image)))
         }
-        replaced = await self._surveyor.replaced_sources(survey) if request.online else ()
+        # `--all` skips such a project beforehand, in `find_undeployed_change`.
+        replaced = () if request.is_repeated else await self._surveyor.replaced_sources(survey)
         facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns(), replaced)
         return Run(state, request, survey, UpgradePlan(state, request, facts, views))
 

@@ -68,7 +68,7 @@ class Facts(NamedTuple):
         empty: The sources among `switched_sources` that are missing or have no files.
         image_volumes: The paths that each service's new image declares as volumes; absent if it is not pulled yet.
         steady_since_ns: A timestamp. A container counts as crashing if its restart policy has restarted it since.
-        replaced: For `--online`: the sources of which running containers have former ones.
+        replaced: The sources of which running containers have former ones. Empty for `--all`.
     """
 
     inventory: Inventory

@@ -94,7 +94,10 @@ def test_a_release_that_listens_only_on_loopback_is_rolled_back(host: SharedHost
     assert "does not listen" in host.run("shop", *DEPLOY, "--timeout", "3s", code=3)
 
 
-def test_a_mounted_file_or_release_folder_that_the_container_does_not_get_fails_the_job(host: SharedHost) -> None:
+@pytest.mark.parametrize("command", [DEPLOY, ("upgrade",)], ids=["online", "plain"])
+def test_a_mounted_file_or_release_folder_that_the_container_does_not_get_fails_the_job(
+    host: SharedHost, command: tuple[str, ...]
+) -> None:
     for path in ("app.conf", "next.conf", "releases/1/page", "releases/2/page"):
         host.write(f"shop/{path}", path)
     shop = host.root / "shop"
@@ -103,10 +106,10 @@ def test_a_mounted_file_or_release_folder_that_the_container_does_not_get_fails_
     (shop / "next.conf").replace(shop / "app.conf")
     (shop / "current").unlink()
     (shop / "current").symlink_to("releases/2")
-    output = host.run("shop", *DEPLOY, code=1)
+    output = host.run("shop", *command, code=1)
     assert f"{shop}/app.conf was replaced" in output and f"{shop}/current was replaced" in output
     host.run("", "restart", "shop-app-1")
-    host.run("shop", *DEPLOY)
+    host.run("shop", *command)
     assert host.engine.out("exec", "shop-app-1", "cat", "/app.conf", "/www/page") == "next.confreleases/2/page"
 
 
