@@ -149,7 +149,7 @@ class MountChecks:
                 f"{subject} was missing at a start, which has created an empty one",
                 f"Check what was written there. If the project was moved, run `docker compose -p {inventory.project} "
                 "up -d` in its new place, with its options. Otherwise mount the disk, or replace the new folder by the "
-                f"former one, and {restart}. That command alone goes on without the former data.",
+                f"former one, and {restart}. Any start by hand goes on without the former data.",
             )
         if not state.alive:
             return None
