@@ -25,7 +25,7 @@ WINDOW_BYTES = 1 << 20
 _VARIABLES = r"(?i)(AWS|GOOGLE|GCE|CLOUDSDK|SPLUNK|SSL_CERT|REQUESTS)_\w+|\w+_proxy|HOME|PATH"
 _DEFAULT_CREDENTIALS = ("~/.aws", "~/.config/gcloud/application_default_credentials.json")
 _BOOT = (
-    "import os,sys; os.fork() and os._exit(0); sys.path[:0] = sys.argv[1].split(':');"
+    "import os,sys; os.fork() and os._exit(0); os.setsid(); sys.path[:0] = sys.argv[1].split(':');"
     "from engine.drivers.linux.logging.shipper.server import main; main(sys.argv[-1], sys.argv[2:-1])"
 )
 

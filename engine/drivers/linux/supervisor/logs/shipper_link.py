@@ -58,7 +58,7 @@ def _connect(sock: socket.socket, server: LogPlan) -> None:
 
 
 def _start(path: str, log_fd: int, server: LogPlan) -> None:
-    # The shipper gets its listening socket as stdin. Its first process ends at once.
+    # The shipper gets its listening socket as stdin. Its first process ends at once, and the second begins a session.
     if os.path.exists(path):
         os.unlink(path)
     with socket.socket(socket.AF_UNIX) as listener:
@@ -67,4 +67,4 @@ def _start(path: str, log_fd: int, server: LogPlan) -> None:
         listener.listen(socket.SOMAXCONN)
         streams = [(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in enumerate((listener.fileno(), log_fd, log_fd))]
         command = [*server["command"], path]
-        os.waitpid(os.posix_spawn(command[0], command, server["env"], file_actions=streams, setsid=True), 0)
+        os.waitpid(os.posix_spawn(command[0], command, server["env"], file_actions=streams), 0)
