@@ -208,7 +208,7 @@ class _LimitedInput(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         if self._bytes_left <= 0:
             raise ConnectionAbortedError("the request is too long")
-        size = self._connection.recv_into(buffer)
+        size = self._connection.recv_into(buffer, min(len(buffer), self._bytes_left))
         self._bytes_left -= size
         return size
 
