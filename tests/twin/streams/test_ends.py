@@ -8,7 +8,6 @@ import contextlib
 import os
 import signal
 import socket
-import ssl
 import subprocess
 import tempfile
 import time
@@ -18,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.lib.tls.contexts import client_context
 from tests.deadlines import DEADLINE_S
 from tests.support.certificates import Authority
 from tests.support.clients.hijacked import HijackedClient, TlsSocket, hijack
@@ -58,7 +58,7 @@ class Endpoint:
             return sock
         with standing_in(self.daemon.name):
             sock = socket.create_connection(("127.0.0.1", PORT), DEADLINE_S)
-        return TlsSocket(sock, ssl.create_default_context(cafile=self.authority)) if self.transport == "tls" else sock
+        return TlsSocket(sock, client_context(str(self.authority))) if self.transport == "tls" else sock
 
     def cli(self, *arguments: str, program: str = "") -> list[str]:
         """Return a command line of a docker CLI; by default of the usual one."""
