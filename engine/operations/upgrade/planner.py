@@ -76,7 +76,7 @@ class UpgradePlanner:
             for name, service in request.services.items()
             if (image := views.images.get(images.id_of(service.image)))
         }
-        # `--all` skips such a project beforehand, in `find_undeployed_change`.
+        # `--all` accepts a replaced folder, and skips a project with a replaced file (`find_undeployed_change`).
         replaced = () if request.is_repeated else await self._surveyor.replaced_sources(survey)
         facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns(), replaced)
         return Run(state, request, survey, UpgradePlan(state, request, facts, views))
