@@ -302,9 +302,20 @@ class Worker:
 
 
 def _restart_groups(services: dict[str, Any]) -> list[list[str]]:
-    """Put services last that join another's network. Compose restarts both at once, which fails now and then."""
+    """Return the services in groups, so that the result of their restarts does not depend on timing.
+
+    Compose restarts all services at once. One that joins another's network then fails now and then. So does one with a
+    fixed address, because dockerd can give that address to a neighbour while the service is stopped.
+    """
     joining = [name for name, service in services.items() if ":" in service.get("network_mode", "")]
-    return [group for group in ([name for name in services if name not in joining], joining) if group]
+    fixed = [name for name, service in services.items() if _has_fixed_address(service)]
+    others = [name for name in services if name not in (*joining, *fixed)]
+    return [group for group in (others, fixed, joining) if group]
+
+
+def _has_fixed_address(service: dict[str, Any]) -> bool:
+    endpoints = service.get("networks", {}).values()
+    return any(endpoint and endpoint.keys() & {"ipv4_address", "ipv6_address"} for endpoint in endpoints)
 
 
 def _create(path: Path, kind: str) -> None:
