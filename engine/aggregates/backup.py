@@ -23,6 +23,8 @@ watch all projects, including new ones.
 """
 MountPoints = Mapping[str, tuple[str, ...]]
 """The host's mount points at, above or below each saved folder, such as `{"/mnt/disk/photos": ("/mnt/disk",)}`."""
+SavedFolders = Mapping[str, str]
+"""The `Folder.identity` of each bound folder that had files, by its real path and by the source of each bind."""
 
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -64,6 +66,14 @@ class EndBackup(BackupCommand, frozen=True, kw_only=True):
     failure: str = ""
     mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
+    folders: SavedFolders = msgspec.field(default_factory=dict)
+    returned_folders: tuple[str, ...] = ()
+
+
+class ReportFolderMissing(BackupCommand, frozen=True, kw_only=True):
+    """Report that a folder is about to be created. Does nothing unless the last backup had files in it."""
+
+    folder: str
 
 
 class BeginRestore(BackupCommand, frozen=True, kw_only=True):
@@ -103,6 +113,8 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
         mount_points: The host's mount points at, above or below each saved folder. If one is gone, a later backup of
             that folder fails, unless it excludes the mount point.
         undecided: What the backup lacks until the user has it copied or excludes it, each with these choices.
+        folders: The bound folders that had files, with a value that tells each from a later folder at its path.
+        returned_folders: The folders that were missing, and that this backup has found in their places again.
     """
 
     NAME: ClassVar[str] = "backup.succeeded"
@@ -110,6 +122,18 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
     backup_id: str
     mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
+    folders: SavedFolders = msgspec.field(default_factory=dict)
+    returned_folders: tuple[str, ...] = ()
+
+
+class BackupFolderMissing(Event, frozen=True, kw_only=True):
+    """A folder that had files in the last backup is missing, and the engine creates an empty one for a bind mount.
+
+    Backups of that path fail until the former folder is back, the project is restored, or its backups are reset.
+    """
+
+    NAME: ClassVar[str] = "backup.folder_missing"
+    folder: str
 
 
 class BackupFailed(Event, frozen=True, kw_only=True):
@@ -138,8 +162,16 @@ class BackupsReset(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "backup.reset"
 
 
-BackupEvent = BackupsWatched | BackupSucceeded | BackupFailed | RestoreProgressed | RestoreEnded | BackupsReset
-BackupCommands = WatchBackups | EndBackup | BeginRestore | EndRestore | ResetBackups
+BackupEvent = (
+    BackupsWatched
+    | BackupSucceeded
+    | BackupFolderMissing
+    | BackupFailed
+    | RestoreProgressed
+    | RestoreEnded
+    | BackupsReset
+)
+BackupCommands = WatchBackups | EndBackup | ReportFolderMissing | BeginRestore | EndRestore | ResetBackups
 
 
 class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -148,6 +180,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     Attributes:
         backup_id: The id of the last backup that has succeeded.
         undecided: What that backup lacks; see `BackupSucceeded`.
+        missing_folders: The paths of `folders` at which the engine has created an empty folder since.
         failure: Why the last backup has failed, or "".
         restored_key: The `Restore.key` of the last restore that has finished, or "".
     """
@@ -159,6 +192,8 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backup_id: str = ""
     mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
+    folders: SavedFolders = msgspec.field(default_factory=dict)
+    missing_folders: tuple[str, ...] = ()
     failed_at: int = 0
     failure: str = ""
     restore: Restore | None = None
@@ -177,18 +212,36 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
         case BackupsWatched():
             return replace(state, every_ns=event.every_ns, watched_since=event.at)
         case BackupSucceeded():
-            succeeded = replace(state, succeeded_at=event.at, backup_id=event.backup_id, undecided=event.undecided)
-            return replace(succeeded, mount_points=event.mount_points, failed_at=0, failure="")
+            return _succeeded(state, event)
+        case BackupFolderMissing():
+            return replace(state, missing_folders=(*state.missing_folders, event.folder))
         case BackupFailed():
             return replace(state, failed_at=event.at, failure=event.failure)
         case RestoreProgressed():
             return replace(state, restore=event.restore)
         case RestoreEnded():
-            return replace(state, restore=None, restored_key=state.restore.key if state.restore else "")
+            restored_key = state.restore.key if state.restore else ""
+            return replace(state, restore=None, restored_key=restored_key, missing_folders=())
         case BackupsReset():
             return initial(state.project)
         case _:
             assert_never(event)
+
+
+def _succeeded(state: BackupState, event: BackupSucceeded) -> BackupState:
+    # A folder stays missing if this backup has excluded it, or has checked it before it went missing.
+    still_missing = event.folders.keys() - set(event.returned_folders)
+    return replace(
+        state,
+        succeeded_at=event.at,
+        backup_id=event.backup_id,
+        mount_points=event.mount_points,
+        undecided=event.undecided,
+        folders=event.folders,
+        missing_folders=tuple(folder for folder in state.missing_folders if folder in still_missing),
+        failed_at=0,
+        failure="",
+    )
 
 
 def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
@@ -205,8 +258,13 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
                     backup_id=command.backup_id,
                     mount_points=command.mount_points,
                     undecided=command.undecided,
+                    folders=command.folders,
+                    returned_folders=command.returned_folders,
                 ),
             )
+        case ReportFolderMissing():
+            is_new = command.folder in state.folders and command.folder not in state.missing_folders
+            return (BackupFolderMissing(folder=command.folder),) if is_new else ()
         case BeginRestore():
             is_repeated = state.restore is not None and state.restore.key == command.restore_key
             restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)

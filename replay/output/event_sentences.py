@@ -295,6 +295,8 @@ def _own_sentence(event: Event) -> str:
             return f"a backup is due every {format_duration(event.every_ns)}"
         case backup.BackupSucceeded():
             return f"the backup {event.backup_id} {'lacks undecided data' if event.undecided else 'is complete'}"
+        case backup.BackupFolderMissing():
+            return f"{event.folder} had files in the last backup, but is missing, and is created empty"
         case backup.BackupFailed():
             return f"the backup has failed: {event.failure}"
         case backup.RestoreProgressed():

@@ -86,6 +86,10 @@ class SnapshotReader(Protocol):
         """Return the host's mount points that are at, above or below a folder, except `/`."""
         ...
 
+    async def identity_of(self, real_path: str) -> str:
+        """Return the `Folder.identity` of a directory, also of one that cannot have snapshots."""
+        ...
+
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         """Measure volumes and folders, each without the given paths in it. One that cannot be read is omitted."""
         ...

@@ -16,18 +16,19 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.backup import EndBackup, MountPoints, WatchBackups, unfinished_restore
-from engine.aggregates.catalog import UPGRADE
+from engine.aggregates.backup import EndBackup, WatchBackups, unfinished_restore
+from engine.aggregates.catalog import BACKUP, UPGRADE
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import SnapshotState
-from engine.aggregates.values.volume.folders import Folder, is_within
+from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Category, Inventory, Kind, Method, Purpose
+from engine.formats.project.inventory import Inventory, Purpose
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.printable import printable, without_credentials
+from engine.operations.backup.baseline import Baseline, check_baseline
 from engine.operations.project.snapshots import ProjectSnapshots
 from engine.operations.project.survey import Survey, SurveyRequest
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
@@ -120,7 +121,7 @@ class _Run:
 
     Attributes:
         report: How it ends.
-        mount_points: The mount points of the folders that it saves.
+        baseline: What the next backup compares its folders with, if this one succeeds.
         undecided: See `BackupPlan`.
         snapshot_name: The name of its snapshots, once it has one.
         scope: Cancelled when the client has given that report.
@@ -129,7 +130,7 @@ class _Run:
 
     run_id: str
     report: BackupReport = BackupReport(failure="`docker backup` was interrupted")  # noqa: RUF009 - it is frozen
-    mount_points: MountPoints = dataclasses.field(default_factory=dict)
+    baseline: Baseline = dataclasses.field(default_factory=Baseline)
     undecided: tuple[str, ...] = ()
     snapshot_name: str = ""
     scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
@@ -175,7 +176,7 @@ class BackupRuns:
     async def plan(self, project: str, request: BackupRequest) -> BackupPlan:
         """Return what a backup would save, with the sizes. It makes the same checks, and changes nothing."""
         survey = await self.projects.survey(request.survey_of(project))
-        await self._checked_mount_points(survey.inventory)
+        await check_baseline(survey.inventory, self._store.log.state(BACKUP, project), self._files)
         return replace(self._plan_of(survey), sizes=await self.projects.surveyor.sizes(survey))
 
     async def report(self, project: str, report: BackupReport, cause: Cause) -> None:
@@ -193,7 +194,8 @@ class BackupRuns:
         elif not (
             report.run and report.failure and (state := self._store.views.backups.get(project)) and state.failure
         ):
-            await self._record(project, report, self._last_mount_points(project), (), cause)
+            last = self._store.log.state(BACKUP, project)
+            await self._record(project, report, Baseline(last.mount_points, last.folders), (), cause)
 
     async def wait_for_restores(self, paths: Sequence[str]) -> None:
         """Wait for any restore of a snapshot that is overwriting one of the real paths.
@@ -211,13 +213,13 @@ class BackupRuns:
             with trio.move_on_after(REMOVAL_S), suppress(Rejected, DriverError):  # They expire in any case.
                 await self._keep_only_base(project, run, cause)
             with suppress(DriverError):  # It is recorded as soon as the log can be written.
-                await self._record(project, run.report, run.mount_points, run.undecided, cause)
+                await self._record(project, run.report, run.baseline, run.undecided, cause)
         finally:
             del self._runs[project]
             run.ended.set()
 
     async def _record(
-        self, project: str, report: BackupReport, mount_points: MountPoints, undecided: tuple[str, ...], cause: Cause
+        self, project: str, report: BackupReport, baseline: Baseline, undecided: tuple[str, ...], cause: Cause
     ) -> None:
         failure = printable(without_credentials(report.failure[:FAILURE_LENGTH_MAX])).rstrip(".")
         end = EndBackup(
@@ -225,8 +227,10 @@ class BackupRuns:
             at=self._store.clock.now_ns(),
             backup_id=report.backup_id,
             failure=failure,
-            mount_points=mount_points,
+            mount_points=baseline.mount_points,
             undecided=undecided,
+            folders=baseline.folders,
+            returned_folders=baseline.returned_folders,
         )
         await self._store.record_outcome(end, cause=cause)
 
@@ -279,7 +283,7 @@ class BackupRuns:
     async def _take_once(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> None:
         run.snapshot_name = ""
         survey = await self.projects.survey(request.survey_of(project))
-        run.mount_points = await self._checked_mount_points(survey.inventory)
+        run.baseline = await check_baseline(survey.inventory, self._store.log.state(BACKUP, project), self._files)
         plan = self._plan_of(survey)
         run.undecided = plan.undecided
         await emit({"Plan": plan})
@@ -302,41 +306,6 @@ class BackupRuns:
             writable_folders=sorted({folder for writer in writers_of_host(views) for folder in writer.folders}),
             other_projects={path: name for path, name in survey.facts.foreign.items() if path.startswith("/")},
         )
-
-    def _last_mount_points(self, project: str) -> MountPoints:
-        state = self._store.views.backups.get(project)
-        return state.mount_points if state else {}
-
-    async def _checked_mount_points(self, inventory: Inventory) -> MountPoints:
-        """Return the mount points to remember after this backup. Raises Rejected if a remembered one is gone.
-
-        Containers start on the empty folder below a missing disk, so nothing else shows that their files are absent.
-        The mount points of what this run excludes stay remembered.
-        """
-        project = inventory.project
-        remembered = dict(self._last_mount_points(project))
-        for entry in inventory:
-            if entry.source in remembered and entry.category is Category.NO_DATA and entry.mounts:
-                problem = f"the last backup had {entry.source}, which is now a pipe, a socket or a device"
-                remedy = f"if that was meant, run `docker backup reset {project}`"
-                raise Rejected(Reason.CONFLICT, f"{problem}: move the data back; {remedy}")
-        trees = (tree for method in (Method.SNAPSHOT, Method.COPY) for tree in inventory.trees(method))
-        for tree in (tree for tree in trees if tree.kind is not Kind.VOLUME):
-            folder = tree.source
-            present = await self._files.mount_points_of(folder)
-            gone = [point for point in remembered.get(folder, ()) if point not in present]
-            excluded = [Folder(hole.source) for hole in inventory.holes(tree) if hole.method is Method.NONE]
-            for point in gone:
-                if not _is_in(point, excluded):
-                    problem = f"the last backup had files of {folder} from a disk at {point}, which is not mounted now"
-                    remedy = f"if the disk is gone for good, run `docker backup reset {project}`"
-                    raise Rejected(Reason.CONFLICT, f"{problem}: mount it and restart the containers; {remedy}")
-            remembered[folder] = (*(point for point in present if not _is_in(point, excluded)), *gone)
-        return remembered
-
-
-def _is_in(path: str, folders: Sequence[Folder]) -> bool:
-    return any(is_within(Folder(path), folder) for folder in folders)
 
 
 async def _beat(emit: Emit) -> None:

@@ -9,7 +9,7 @@ from datetime import datetime
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.upgrade import Omission
-from engine.aggregates.values.volume.folders import Folder, is_within
+from engine.aggregates.values.volume.folders import TEMPORARY_FOLDER, Folder, is_within
 from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.drivers.interfaces.host import MountChange, ProcessTable
 from engine.drivers.interfaces.snapshots import SnapshotReader
@@ -28,8 +28,6 @@ from engine.planning.snapshot import about_companions
 _UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
 _REPLACED = (MountChange.DELETED, MountChange.MOVED)
 _GO_MODE_DIRECTORY = 1 << 31
-_TEMPORARY = "/tmp/"  # noqa: S108 - not opened
-"""Most systems empty it at each boot."""
 _SECRETS = "/run/secrets/"
 _JOURNAL_SUFFIXES = ("-wal", ".wal", "-journal")
 
@@ -144,7 +142,8 @@ class MountChecks:
                 f"{subject} is gone",
                 f"Mount its disk or move it back. If it is gone for good, create it and {restart}.",
             )
-        if source in state.recreated_binds and entry.method is not Method.NONE and not source.startswith(_TEMPORARY):
+        is_temporary = is_within(Folder(source), TEMPORARY_FOLDER)
+        if source in state.recreated_binds and entry.method is not Method.NONE and not is_temporary:
             return (
                 f"{subject} was missing at a start, which has created an empty one",
                 f"Check what was written there. If the project was moved, run `docker compose -p {inventory.project} "

@@ -199,7 +199,7 @@ def test_a_backup_fails_after_a_start_on_an_empty_folder_in_place_of_the_data(tm
         assert server.conditions() == {}
 
 
-def test_only_a_start_by_a_client_accepts_a_folder_that_was_created_again(tmp_path: Path) -> None:
+def test_a_start_by_a_restart_policy_does_not_accept_a_folder_that_was_created_again(tmp_path: Path) -> None:
     def crash() -> None:
         pid = server.engine.json("/containers/shop-app-1/json")["State"]["Pid"]
         os.kill(pid, signal.SIGKILL)
@@ -216,6 +216,49 @@ def test_only_a_start_by_a_client_accepts_a_folder_that_was_created_again(tmp_pa
         assert "was missing at a start" in server.run("cd shop; docker backup", 1)
         assert "was missing at a start" in server.run("cd shop; docker upgrade --dry-run", 1)
         server.run("cd shop; docker restart shop-app-1; docker backup")
+
+
+def test_new_containers_on_an_empty_folder_are_not_backed_up_until_the_former_folder_is_back(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", ROWS)
+        server.run("cd shop; echo order > data/orders; docker backup; docker compose down; mv data ../away")
+        server.run("cd shop; docker compose up -d")
+        assert f"the last backup had files in {tmp_path}/shop/data" in server.run("docker backup --all", 1)
+        assert count_backups(server, "shop") == 1
+        server.run("cd shop; docker compose stop; mv data ../new; mv ../away data; docker compose start; docker backup")
+        assert server.run(f"restic dump --tag project=shop latest {tmp_path}/shop/data/orders") == "order\n"
+        assert server.conditions() == {}
+
+
+@pytest.mark.parametrize(
+    "creation",
+    [
+        "docker compose up -d; docker compose down; docker compose up -d",
+        "docker compose create; docker cp shop-app-1:/data ../copy; docker compose start",
+        "docker run --rm -v $PWD/data/part:/part $IMAGE true; docker compose up -d",
+    ],
+    ids=["two starts", "docker cp", "a bind below it"],
+)
+def test_only_a_reset_accepts_a_new_folder_in_place_of_one_that_had_files(tmp_path: Path, creation: str) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service(volumes=["./data:/data"], labels={"ishmael.snapshot": "-/data"})})
+        image = server.engine.json("/containers/shop-app-1/json")["Image"]
+        server.run("cd shop; echo order > data/orders; docker backup; docker compose down; rm -r data")
+        server.run(f"cd shop; IMAGE={image}; {creation}; docker backup --exclude /data")
+        server.engine.restart()
+        assert "run `docker backup reset shop`" in server.run("cd shop; docker backup --dry-run", 1)
+        assert "run `docker backup reset shop`" in server.run("cd shop; docker backup", 1)
+        server.run("cd shop; docker backup reset shop; docker backup")
+
+
+def test_a_copied_folder_and_a_folder_that_was_empty_do_not_fail_a_backup(tmp_path: Path) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service(volumes=["./data:/data", "./cache:/cache"])})
+        server.run("cd shop; echo order > data/orders; docker backup; docker compose down")
+        server.run("cd shop; mv data ../away; cp -a ../away data; rmdir cache; docker compose up -d; docker backup")
 
 
 @pytest.mark.parametrize("removal", ["docker stop shop-app-1; docker rm shop-app-1", "docker rm -f shop-app-1"])

@@ -83,6 +83,9 @@ class SimulatedSnapshotFiles(Part):
     async def mount_points_of(self, folder: str) -> Sequence[str]:
         return ()
 
+    async def identity_of(self, real_path: str) -> str:
+        return self.machine.folder_identities.get(real_path, "1")
+
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         sizes = {data: self.machine.file_bytes.get(data.name, 0) for data in sources}
         return await self.perform("measure data", lambda: {data: CopySize(size, size) for data, size in sizes.items()})

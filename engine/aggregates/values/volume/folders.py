@@ -45,6 +45,8 @@ class SingleFile(Folder, frozen=True):
 
 
 Data = Volume | Folder
+TEMPORARY_FOLDER = Folder("/tmp")  # noqa: S108 - not opened
+"""Most systems empty it at each boot, so a folder that is missing there is no sign of lost data."""
 
 
 def parse_data(name: str, identity: str = "", *, is_file: bool = False) -> Data:

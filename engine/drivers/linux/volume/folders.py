@@ -50,7 +50,7 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
     status = os.lstat(path)
     if stat.S_ISREG(status.st_mode):
         _check_place(SingleFile(path), roots)
-        return SingleFile(path, _identity_of(os.path.dirname(path)))
+        return SingleFile(path, identity_of(os.path.dirname(path)))
     if not stat.S_ISDIR(status.st_mode):
         raise _refusal(Folder(path), "it is neither a directory nor a regular file")
     for protected in map(PurePath, (*roots, *_SYSTEM_TREES, *_SYSTEM_DIRECTORIES)):
@@ -60,7 +60,7 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
                     raise _refusal(Folder(path), f"it is the same directory as {other}")
     if below := next((at for at in mount_points() if at != path and is_within(Folder(at), Folder(path))), None):
         raise _refusal(Folder(path), f"another file system is mounted at {below}")
-    return Folder(path, _identity_of(path))
+    return Folder(path, identity_of(path))
 
 
 def examine(path: str, real_path: str, roots: Sequence[str], volumes: str) -> PathInfo:
@@ -147,7 +147,8 @@ def _check_place(place: Folder, roots: Sequence[str]) -> None:
         raise _refusal(place, f"it overlaps the engine's directory {root}")
 
 
-def _identity_of(directory: str) -> str:
+def identity_of(directory: str) -> str:
+    """Return a value that tells a directory from a later one at the same path, also after a reboot."""
     identity = libc.identity_of(directory)
     return f"{identity} on {_file_system(directory, os.lstat(directory).st_dev)}" if identity.isdigit() else identity
 

@@ -62,7 +62,14 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
-from engine.drivers.linux.volume.folders import TREES_WITHOUT_DATA, examine, find_folder, is_empty, make_folder
+from engine.drivers.linux.volume.folders import (
+    TREES_WITHOUT_DATA,
+    examine,
+    find_folder,
+    identity_of,
+    is_empty,
+    make_folder,
+)
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.disk_thread import on_disk
@@ -127,6 +134,10 @@ class LinuxSnapshotFiles:
             real = Folder(await user_paths.access(folder, functools.partial(os.path.realpath, folder)))
             points = map(Folder, sorted(set(user_paths.mount_points()) - {"/"}))
         return [point.name for point in points if is_within(point, real) or is_within(real, point)]
+
+    async def identity_of(self, real_path: str) -> str:
+        with as_driver_error("cannot examine a bind"):
+            return await user_paths.access(real_path, functools.partial(identity_of, real_path))
 
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         paths = {data: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from engine.aggregates.backup import ReportFolderMissing
 from engine.aggregates.container.commands import CreateContainer, ReportBindRecreated
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.rules import RuleFacts
@@ -114,6 +115,7 @@ class ContainerStorage:
                 await self.mounts.mount(VolumeName(point.name))
                 folders.add(bind_source(point, self._store.views))
             elif point.type == "bind":
+                await self._report_missing_folders(point, resolved_binds, correlation)
                 if await self._ensure_bind(state, point, correlation):
                     folders.add(point.source)
                 if is_propagation_requested(point, state.host):
@@ -125,6 +127,27 @@ class ContainerStorage:
             resolved_binds[source] = replace(resolved_binds[source], is_folder=True)
         points = (_at_real_path(point, resolved_binds) for point in state.mounts)
         return PreparedMounts(self.sources(points), resolved_binds)
+
+    async def _report_missing_folders(
+        self, point: MountPoint, resolved_binds: Mapping[str, ResolvedPath], correlation: str
+    ) -> None:
+        """Record the folders of earlier backups that preparing a bind will create again, before it does so.
+
+        That is a fact about the project, because its containers may be replaced before the next backup.
+        """
+        if not point.create_source or point.is_task_file:
+            return
+        backups, real_path = self._store.views.backups, resolved_binds[point.source].real_path
+        for project, folder in sorted(
+            {*backups.saved_folders_with(point.source), *backups.saved_folders_with(real_path)}
+        ):
+            try:
+                await self._paths.ensure(folder, create=False)
+            except DriverError as error:
+                if error.kind is not ErrorKind.INVALID:
+                    raise
+                report = ReportFolderMissing(project=project, folder=folder)
+                await self._store.report_with_retry(NAME, correlation, report)
 
     async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> bool:
         """Create a missing source as Docker does, and return whether the source is a folder.
@@ -205,12 +228,13 @@ class ContainerStorage:
         `docker cp` needs them to access the files of a stopped container.
         """
         await wait_for_restored_volumes(self._store, state)
-        await self.resolve_binds(state)
+        resolved_binds = await self.resolve_binds(state)
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:
                 await self.mounts.directories.create(volume)
             elif point.type == "bind":
+                await self._report_missing_folders(point, resolved_binds, self._store.entropy.hex_id())
                 await self._paths.ensure(point.source, create=point.create_source)
             elif point.layers:
                 await self.unpack_image(point.layers)
