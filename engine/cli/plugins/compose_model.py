@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import ipaddress
 import json
 import posixpath
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
@@ -79,6 +81,30 @@ def network_hashes(model: Mapping[str, Any]) -> dict[str, str]:
             text = json.dumps(network, separators=(",", ":"), ensure_ascii=False).translate(_GO_ESCAPES)
             hashes[key] = hashlib.sha256(_unescaped(text).encode()).hexdigest()
     return hashes
+
+
+def network_settings(model: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of each network that Compose manages (`WantedNetwork`), by its key."""
+    return {
+        key: {
+            "Name": network["name"],
+            "Driver": network.get("driver", ""),
+            "Internal": network.get("internal", False),
+            "EnableIpv6": network.get("enable_ipv6"),
+            "Subnets": _subnets(network),
+            "Options": network.get("driver_opts", {}),
+        }
+        for key, network in model.get("networks", {}).items()
+        if not network.get("external")
+    }
+
+
+def _subnets(network: Mapping[str, Any]) -> list[str]:
+    subnets = []
+    for pool in network.get("ipam", {}).get("config", ()):
+        with suppress(ValueError):  # A pool needs no subnet, and creating the network reports an invalid one.
+            subnets.append(str(ipaddress.ip_network(pool.get("subnet", ""), strict=False)))
+    return subnets
 
 
 def secret_mounts(model: Mapping[str, Any], name: str) -> dict[str, object]:

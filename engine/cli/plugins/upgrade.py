@@ -136,6 +136,7 @@ class _Run:
         return {
             "Services": wanted,
             "Networks": compose_model.network_hashes(model),
+            "NetworkSettings": compose_model.network_settings(model),
             "Inactive": self._compose.inactive_services(model),
             "Files": [os.path.abspath(path) for path in arguments.file],
             "ProjectsInFolder": [] if containers else projects_in_folder(self._client, arguments),

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.upgrade import UpgradeState
 from engine.aggregates.values.container.compose import (
     CONFIG_HASH_LABEL,
@@ -151,6 +152,7 @@ class UpgradePlan:
         self.orphans = [container for name in removed for container in self._deployed[name]]
         self.changes = self._changes() | dict.fromkeys(removed, "removed")
         self.omissions += self._about_replaced()
+        self.omissions += self._about_outdated_networks()
 
     # -- what changes --------------------------------------------------------------------------------------------------
 
@@ -242,13 +244,16 @@ class UpgradePlan:
 
     def _changed_network(self, container: ContainerState) -> str:
         """Return the name of a network of this container that Compose would create anew, or ""."""
-        for network in filter(None, (self._views.networks.named(attachment.name) for attachment in container.networks)):
-            labels = network.settings.labels
-            wanted = self._request.networks.get(labels.get(NETWORK_LABEL, ""))
-            is_managed = labels.get(PROJECT_LABEL) == self._state.project and CONFIG_HASH_LABEL in labels
-            if is_managed and wanted and wanted != labels[CONFIG_HASH_LABEL]:
-                return network.settings.name
+        for network in self._own_networks(container):
+            wanted = self._request.networks.get(network.labels.get(NETWORK_LABEL, ""))
+            if wanted and wanted != network.labels.get(CONFIG_HASH_LABEL, wanted):
+                return network.name
         return ""
+
+    def _own_networks(self, container: ContainerState) -> list[NetworkSettings]:
+        """Return the networks of a container that Compose has created for this project."""
+        networks = filter(None, (self._views.networks.named(attachment.name) for attachment in container.networks))
+        return [found.settings for found in networks if found.settings.labels.get(PROJECT_LABEL) == self._state.project]
 
     def _switches(self, name: str) -> Iterator[Switch]:
         return switches_of(self._facts.inventory, name, self._wanted[name], self._facts.image_volumes.get(name))
@@ -348,6 +353,29 @@ class UpgradePlan:
                 text = f"Not updated: {service}, because {source} was replaced, and {container} has the former one"
                 advice = f"Check it, and run `docker restart {container}`. No rollback takes that back."
                 yield refusal(f"replaced {container} {source}", text, advice)
+
+    def _about_outdated_networks(self) -> Iterator[Omission]:
+        """Yield each network that differs from the file, and that Compose keeps because it has no hash to compare.
+
+        Compose 2.26 creates such networks, and later versions leave them as they are.
+        """
+        if self._request.is_repeated:  # The timer deploys no settings.
+            return
+        outdated: dict[str, list[str]] = {}
+        for service in self.selected:
+            for network in (found for state in self._deployed.get(service, ()) for found in self._own_networks(state)):
+                wanted = self._request.network_settings.get(network.labels.get(NETWORK_LABEL, ""))
+                if wanted is None or CONFIG_HASH_LABEL in network.labels:
+                    continue
+                moves_to_new_network = wanted.name != network.name and service in self.changes
+                if (differences := wanted.differences(network)) and not moves_to_new_network:
+                    outdated[network.name] = differences
+        for name, differences in sorted(outdated.items()):
+            keys = listed([f"`{key}`" for key in differences])
+            text = f"Not updated: the network {name}, because Compose does not notice the change of its {keys}"
+            commands = f"`docker compose stop`, `docker network rm {name}` and `docker compose up -d --force-recreate`"
+            advice = f"Run {commands}, with the project's options for Compose. No rollback takes that back."
+            yield refusal(f"outdated network {name}", text, advice)
 
     def _by_choice(self, key: str, text: str, advice: str) -> Omission:
         """Return an omission that follows from a stop or a rollback. It is no failure of `docker upgrade --all`."""

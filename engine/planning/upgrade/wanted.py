@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.upgrade import UpgradeState
 from engine.aggregates.values.container.compose import service_name
 from engine.aggregates.values.ids import ImageID
@@ -22,12 +23,44 @@ from engine.projections.views import Views
 _Duration = Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)]
 
 
+class WantedNetwork(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The settings of a network in the Compose file. An empty value or None stands for one that the file leaves open.
+
+    Attributes:
+        subnets: In canonical CIDR notation.
+    """
+
+    name: str
+    driver: str = ""
+    internal: bool = False
+    enable_ipv6: bool | None = None
+    subnets: tuple[str, ...] = ()
+    options: dict[str, str] = {}
+
+    def differences(self, present: NetworkSettings) -> list[str]:
+        """Return the keys in the Compose file, such as `internal`, whose values a network does not have."""
+        used_subnets = {
+            subnet for subnet in self.subnets if (present.enable_ipv6 if ":" in subnet else present.enable_ipv4)
+        }
+        is_same = {
+            "name": self.name == present.name,
+            "driver": self.driver in ("", present.driver),
+            "internal": self.internal == present.internal,
+            "enable_ipv6": self.enable_ipv6 in (None, present.enable_ipv6),
+            "ipam": used_subnets <= {pool.subnet for pool in present.pools},
+            # Secret options have placeholders as their values.
+            "driver_opts": bool(present.secrets) or self.options.items() <= present.options.items(),
+        }
+        return [key for key in is_same if not is_same[key]]
+
+
 class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """What `docker upgrade` is to deploy. Durations are in ns.
 
     Attributes:
         services: The services of the active profiles.
         networks: Compose's hash of each network that it manages, by the network's key in the file.
+        network_settings: The settings of those networks, for the ones that an older Compose has created without a hash.
         inactive: The services of inactive profiles.
         files: The absolute paths of the Compose files that the user has named.
         projects_in_folder: For a project without containers, the others that were deployed from its folder.
@@ -49,6 +82,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 
     services: dict[str, WantedService] = {}
     networks: dict[str, str] = {}
+    network_settings: dict[str, WantedNetwork] = {}
     inactive: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     projects_in_folder: tuple[str, ...] = ()

@@ -418,6 +418,24 @@ def test_replicas_networks_and_orphans_count_as_changes(deploy: Deploy, is_curre
     assert "up to date" in site.upgrade(0)
 
 
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("internal", "true"), ("name", "other"), ("ipam", "{config: [{subnet: 10.99.0.0/24}]}")],
+    ids=["internal", "name", "ipam"],
+)
+def test_a_changed_network_that_compose_keeps_is_reported_with_a_remedy(deploy: Deploy, key: str, value: str) -> None:
+    site = deploy({"app": service(volumes=["/anonymous"])}, is_current=False)
+    site.engine.out("exec", "shop-app-1", "sh", "-c", "echo order > /anonymous/orders")
+    network = f"{{{key}: {value}, driver: bridge}}"
+    site.compose.write(compose_override_yaml=f"networks: {{default: {network}}}")
+    assert f"shop_default, because Compose does not notice the change of its `{key}`" in site.upgrade(1)
+    site.compose("stop")
+    site.engine.out("network", "rm", "shop_default")
+    site.compose("up", "-d", "--force-recreate")
+    assert "up to date" in site.upgrade(0)
+    assert site.engine.out("exec", "shop-app-1", "cat", "/anonymous/orders").strip() == "order"
+
+
 def test_a_failure_of_the_client_is_a_warning_and_a_stopped_service_is_left_alone(deploy: Deploy) -> None:
     site = deploy(shop())
     for problem, settings in (
