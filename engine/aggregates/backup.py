@@ -23,8 +23,27 @@ watch all projects, including new ones.
 """
 MountPoints = Mapping[str, tuple[str, ...]]
 """The host's mount points at, above or below each saved folder, such as `{"/mnt/disk/photos": ("/mnt/disk",)}`."""
-SavedFolders = Mapping[str, str]
-"""The `Folder.identity` of each bound folder that had files, by its real path and by the source of each bind."""
+
+
+class ServiceMount(msgspec.Struct, frozen=True, order=True):
+    """A mount of a Compose service, by its path in the container."""
+
+    service: str
+    path: str
+
+
+class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
+    """A bound folder that had files when a backup saved it.
+
+    Attributes:
+        identity: Tells it from a later folder at the same path, as `Folder.identity` does.
+        paths: Its real path, and the sources of its binds.
+        mounts: Where the project's services have it.
+    """
+
+    identity: str
+    paths: tuple[str, ...]
+    mounts: tuple[ServiceMount, ...]
 
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -66,14 +85,15 @@ class EndBackup(BackupCommand, frozen=True, kw_only=True):
     failure: str = ""
     mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
-    folders: SavedFolders = msgspec.field(default_factory=dict)
-    returned_folders: tuple[str, ...] = ()
+    folders: tuple[SavedFolder, ...] = ()
+    checked_paths: tuple[str, ...] = ()
 
 
 class ReportFolderMissing(BackupCommand, frozen=True, kw_only=True):
-    """Report that a folder is about to be created. Does nothing unless the last backup had files in it."""
+    """Report that an empty folder is about to be created in place of a saved one. See `BackupFolderMissing`."""
 
-    folder: str
+    path: str
+    former_identity: str
 
 
 class BeginRestore(BackupCommand, frozen=True, kw_only=True):
@@ -113,8 +133,8 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
         mount_points: The host's mount points at, above or below each saved folder. If one is gone, a later backup of
             that folder fails, unless it excludes the mount point.
         undecided: What the backup lacks until the user has it copied or excludes it, each with these choices.
-        folders: The bound folders that had files, with a value that tells each from a later folder at its path.
-        returned_folders: The folders that were missing, and that this backup has found in their places again.
+        folders: The bound folders that had files.
+        checked_paths: The paths of earlier `backup.folder_missing` events that no longer fail backups.
     """
 
     NAME: ClassVar[str] = "backup.succeeded"
@@ -122,18 +142,19 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
     backup_id: str
     mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
-    folders: SavedFolders = msgspec.field(default_factory=dict)
-    returned_folders: tuple[str, ...] = ()
+    folders: tuple[SavedFolder, ...] = ()
+    checked_paths: tuple[str, ...] = ()
 
 
 class BackupFolderMissing(Event, frozen=True, kw_only=True):
-    """A folder that had files in the last backup is missing, and the engine creates an empty one for a bind mount.
+    """The engine creates an empty folder for a bind mount, in place of one that had files in the last backup.
 
-    Backups of that path fail until the former folder is back, the project is restored, or its backups are reset.
+    Backups of that path fail until the former folder is there, the project is restored, or its backups are reset.
     """
 
     NAME: ClassVar[str] = "backup.folder_missing"
-    folder: str
+    path: str
+    former_identity: str
 
 
 class BackupFailed(Event, frozen=True, kw_only=True):
@@ -180,7 +201,7 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     Attributes:
         backup_id: The id of the last backup that has succeeded.
         undecided: What that backup lacks; see `BackupSucceeded`.
-        missing_folders: The paths of `folders` at which the engine has created an empty folder since.
+        missing_folders: The identity of the former folder, by each path at which the engine has created an empty one.
         failure: Why the last backup has failed, or "".
         restored_key: The `Restore.key` of the last restore that has finished, or "".
     """
@@ -192,8 +213,8 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backup_id: str = ""
     mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
-    folders: SavedFolders = msgspec.field(default_factory=dict)
-    missing_folders: tuple[str, ...] = ()
+    folders: tuple[SavedFolder, ...] = ()
+    missing_folders: Mapping[str, str] = msgspec.field(default_factory=dict)
     failed_at: int = 0
     failure: str = ""
     restore: Restore | None = None
@@ -214,14 +235,14 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
         case BackupSucceeded():
             return _succeeded(state, event)
         case BackupFolderMissing():
-            return replace(state, missing_folders=(*state.missing_folders, event.folder))
+            return replace(state, missing_folders={**state.missing_folders, event.path: event.former_identity})
         case BackupFailed():
             return replace(state, failed_at=event.at, failure=event.failure)
         case RestoreProgressed():
             return replace(state, restore=event.restore)
         case RestoreEnded():
             restored_key = state.restore.key if state.restore else ""
-            return replace(state, restore=None, restored_key=restored_key, missing_folders=())
+            return replace(state, restore=None, restored_key=restored_key, missing_folders={})
         case BackupsReset():
             return initial(state.project)
         case _:
@@ -230,7 +251,7 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
 
 def _succeeded(state: BackupState, event: BackupSucceeded) -> BackupState:
     # A folder stays missing if this backup has excluded it, or has checked it before it went missing.
-    still_missing = event.folders.keys() - set(event.returned_folders)
+    still_missing = {path: former for path, former in state.missing_folders.items() if path not in event.checked_paths}
     return replace(
         state,
         succeeded_at=event.at,
@@ -238,7 +259,7 @@ def _succeeded(state: BackupState, event: BackupSucceeded) -> BackupState:
         mount_points=event.mount_points,
         undecided=event.undecided,
         folders=event.folders,
-        missing_folders=tuple(folder for folder in state.missing_folders if folder in still_missing),
+        missing_folders=still_missing,
         failed_at=0,
         failure="",
     )
@@ -259,12 +280,12 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
                     mount_points=command.mount_points,
                     undecided=command.undecided,
                     folders=command.folders,
-                    returned_folders=command.returned_folders,
+                    checked_paths=command.checked_paths,
                 ),
             )
         case ReportFolderMissing():
-            is_new = command.folder in state.folders and command.folder not in state.missing_folders
-            return (BackupFolderMissing(folder=command.folder),) if is_new else ()
+            is_new = bool(state.folders) and command.path not in state.missing_folders
+            return (BackupFolderMissing(path=command.path, former_identity=command.former_identity),) if is_new else ()
         case BeginRestore():
             is_repeated = state.restore is not None and state.restore.key == command.restore_key
             restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)

@@ -296,7 +296,7 @@ def _own_sentence(event: Event) -> str:
         case backup.BackupSucceeded():
             return f"the backup {event.backup_id} {'lacks undecided data' if event.undecided else 'is complete'}"
         case backup.BackupFolderMissing():
-            return f"{event.folder} had files in the last backup, but is missing, and is created empty"
+            return f"{event.path} is missing, and is created empty in place of a folder of the last backup"
         case backup.BackupFailed():
             return f"the backup has failed: {event.failure}"
         case backup.RestoreProgressed():

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from engine.aggregates.backup import BackupState, MountPoints, SavedFolders
+from engine.aggregates.backup import BackupState, MountPoints, SavedFolder, ServiceMount
 from engine.aggregates.values.volume.folders import TEMPORARY_FOLDER, Folder, is_within
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method
@@ -22,8 +22,8 @@ class Baseline:
     """What a good backup records about its folders. `BackupSucceeded` describes the attributes."""
 
     mount_points: MountPoints = dataclasses.field(default_factory=dict)
-    folders: SavedFolders = dataclasses.field(default_factory=dict)
-    returned_folders: tuple[str, ...] = ()
+    folders: tuple[SavedFolder, ...] = ()
+    checked_paths: tuple[str, ...] = ()
 
 
 async def check_baseline(inventory: Inventory, last: BackupState, files: SnapshotReader) -> Baseline:
@@ -36,35 +36,43 @@ async def check_baseline(inventory: Inventory, last: BackupState, files: Snapsho
         DriverError: A folder cannot be examined.
     """
     mount_points = await _checked_mount_points(inventory, last, files)
-    folders: dict[str, str] = {}
-    returned_folders: list[str] = []
-    for entry in inventory:
-        paths = _paths_of(entry)
-        if entry.method is Method.NONE or not entry.exists:
-            folders |= {path: last.folders[path] for path in paths if path in last.folders}
-        elif paths:
-            identity = await files.identity_of(entry.source)
-            missing_paths = [path for path in paths if path in last.missing_folders]
-            if lost_paths := [path for path in missing_paths if last.folders[path] != identity]:
-                raise Rejected(Reason.CONFLICT, _about_lost_folder(inventory.project, lost_paths[0]))
-            returned_folders += missing_paths
-            if not await files.is_empty(Folder(entry.source)):
-                folders |= dict.fromkeys(paths, identity)
-    return Baseline(mount_points, folders, tuple(returned_folders))
+    folders: list[SavedFolder] = []
+    unchecked_paths: set[str] = set()
+    for entry in filter(_is_bound_folder, inventory):
+        paths = {entry.source, *(mount.source for mount in entry.mounts if mount.source.startswith("/"))}
+        mounts = {ServiceMount(mount.service, mount.path) for mount in entry.mounts}
+        former_folders = [former for former in last.folders if paths & {*former.paths} or mounts & {*former.mounts}]
+        if entry.category is Category.EXCLUDED or (entry.exists and entry.method is Method.NONE):
+            folders += former_folders
+            unchecked_paths |= paths
+            continue
+        if not entry.exists:
+            if former_folders:
+                raise _lost_folder(inventory.project, entry, "is gone")
+            continue
+        identity = await files.identity_of(entry.source)
+        if any(last.missing_folders.get(path, identity) != identity for path in paths):
+            problem = "was missing when a container needed it, and was created empty"
+            raise _lost_folder(inventory.project, entry, problem)
+        if not await files.is_empty(Folder(entry.source)):
+            folders.append(SavedFolder(identity=identity, paths=tuple(sorted(paths)), mounts=tuple(sorted(mounts))))
+        elif any(former.identity != identity for former in former_folders):
+            raise _lost_folder(inventory.project, entry, "is another, empty folder")
+    checked_paths = tuple(path for path in last.missing_folders if path not in unchecked_paths)
+    return Baseline(mount_points, tuple(dict.fromkeys(folders)), checked_paths)
 
 
-def _paths_of(entry: Entry) -> list[str]:
-    """Return the paths by which a bound folder is known. Other entries and temporary folders have none."""
-    if entry.kind is not Kind.FOLDER or not entry.mounts or is_within(Folder(entry.source), TEMPORARY_FOLDER):
-        return []
-    return sorted({entry.source, *(mount.source for mount in entry.mounts if mount.source.startswith("/"))})
+def _is_bound_folder(entry: Entry) -> bool:
+    return entry.kind is Kind.FOLDER and bool(entry.mounts) and not is_within(Folder(entry.source), TEMPORARY_FOLDER)
 
 
-def _about_lost_folder(project: str, folder: str) -> str:
-    return (
-        f"the last backup had files in {folder}, but that folder was gone when a container needed it, so an empty one "
-        "was created: stop the project, move the new folder aside, and move the former one back; if the present folder "
-        f"has the data that you want, run `docker backup reset {project}`"
+def _lost_folder(project: str, entry: Entry, problem: str) -> Rejected:
+    mount = entry.mounts[0]
+    return Rejected(
+        Reason.CONFLICT,
+        f"the last backup had files for {mount.path} of {mount.service}, but {entry.source} {problem}: stop the "
+        "project, and correct that path or put the former folder in its place; if the data there is what you want, "
+        f"also as a copy or from another disk, run `docker backup reset {project}`",
     )
 
 

@@ -230,7 +230,7 @@ class BackupRuns:
             mount_points=baseline.mount_points,
             undecided=undecided,
             folders=baseline.folders,
-            returned_folders=baseline.returned_folders,
+            checked_paths=baseline.checked_paths,
         )
         await self._store.record_outcome(end, cause=cause)
 

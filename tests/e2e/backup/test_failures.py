@@ -224,7 +224,7 @@ def test_new_containers_on_an_empty_folder_are_not_backed_up_until_the_former_fo
         server.deploy("shop", ROWS)
         server.run("cd shop; echo order > data/orders; docker backup; docker compose down; mv data ../away")
         server.run("cd shop; docker compose up -d")
-        assert f"the last backup had files in {tmp_path}/shop/data" in server.run("docker backup --all", 1)
+        assert f"{tmp_path}/shop/data was missing when a container" in server.run("docker backup --all", 1)
         assert count_backups(server, "shop") == 1
         server.run("cd shop; docker compose stop; mv data ../new; mv ../away data; docker compose start; docker backup")
         assert server.run(f"restic dump --tag project=shop latest {tmp_path}/shop/data/orders") == "order\n"
@@ -251,6 +251,33 @@ def test_only_a_reset_accepts_a_new_folder_in_place_of_one_that_had_files(tmp_pa
         assert "run `docker backup reset shop`" in server.run("cd shop; docker backup --dry-run", 1)
         assert "run `docker backup reset shop`" in server.run("cd shop; docker backup", 1)
         server.run("cd shop; docker backup reset shop; docker backup")
+
+
+@pytest.mark.parametrize(
+    ("script", "mistake", "repair", "problem"),
+    [
+        ("true", "mkdir data", "rmdir data; mv ../away data", "shop/data is another, empty folder"),
+        ("true", "ln -s ../typo data", "ln -sfn ../away data", "typo is gone"),
+        (
+            "touch /data/new",
+            "sed -i s,./data:,../typo:, compose.yaml",
+            "sed -i s,typo,away, compose.yaml",
+            "typo was missing",
+        ),
+    ],
+    ids=["made by hand", "dangling link", "other source"],
+)
+def test_a_backup_fails_while_a_service_lacks_the_folder_that_was_moved(
+    tmp_path: Path, script: str, mistake: str, repair: str, problem: str
+) -> None:
+    with running_server(tmp_path) as server:
+        server.run("restic init")
+        server.deploy("shop", {"app": service(script, volumes=["./data:/data"])})
+        server.run("cd shop; echo order > data/orders; docker backup; docker compose down; mv data ../away")
+        server.run(f"cd shop; {mistake}; docker compose up -d || true")
+        assert f"{tmp_path}/{problem}" in server.run("cd shop; docker backup", 1)
+        server.run(f"cd shop; docker compose down; {repair}; docker compose up -d; docker backup")
+        assert server.run("docker exec shop-app-1 cat /data/orders") == "order\n"
 
 
 def test_a_copied_folder_and_a_folder_that_was_empty_do_not_fail_a_backup(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from engine.aggregates.backup import ReportFolderMissing
 from engine.aggregates.container.commands import CreateContainer, ReportBindRecreated
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.rules import RuleFacts
@@ -24,6 +23,7 @@ from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.planning.project.missing_folders import reports_if_missing
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.snapshot import sources_of
 from engine.planning.volume import mount_options
@@ -115,7 +115,7 @@ class ContainerStorage:
                 await self.mounts.mount(VolumeName(point.name))
                 folders.add(bind_source(point, self._store.views))
             elif point.type == "bind":
-                await self._report_missing_folders(point, resolved_binds, correlation)
+                await self._report_missing_folders(state, point, resolved_binds, correlation)
                 if await self._ensure_bind(state, point, correlation):
                     folders.add(point.source)
                 if is_propagation_requested(point, state.host):
@@ -129,24 +129,21 @@ class ContainerStorage:
         return PreparedMounts(self.sources(points), resolved_binds)
 
     async def _report_missing_folders(
-        self, point: MountPoint, resolved_binds: Mapping[str, ResolvedPath], correlation: str
+        self, state: ContainerState, point: MountPoint, resolved_binds: Mapping[str, ResolvedPath], correlation: str
     ) -> None:
-        """Record the folders of earlier backups that preparing a bind will create again, before it does so.
+        """Record the empty folders that preparing a bind will put in place of those of backups, before it does so.
 
         That is a fact about the project, because its containers may be replaced before the next backup.
         """
         if not point.create_source or point.is_task_file:
             return
-        backups, real_path = self._store.views.backups, resolved_binds[point.source].real_path
-        for project, folder in sorted(
-            {*backups.saved_folders_with(point.source), *backups.saved_folders_with(real_path)}
-        ):
+        real_path = resolved_binds[point.source].real_path
+        for report in list(reports_if_missing(state, point, real_path, self._store.views.backups)):
             try:
-                await self._paths.ensure(folder, create=False)
+                await self._paths.ensure(report.path, create=False)
             except DriverError as error:
                 if error.kind is not ErrorKind.INVALID:
                     raise
-                report = ReportFolderMissing(project=project, folder=folder)
                 await self._store.report_with_retry(NAME, correlation, report)
 
     async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> bool:
@@ -234,7 +231,7 @@ class ContainerStorage:
             if volume is not None:
                 await self.mounts.directories.create(volume)
             elif point.type == "bind":
-                await self._report_missing_folders(point, resolved_binds, self._store.entropy.hex_id())
+                await self._report_missing_folders(state, point, resolved_binds, self._store.entropy.hex_id())
                 await self._paths.ensure(point.source, create=point.create_source)
             elif point.layers:
                 await self.unpack_image(point.layers)
