@@ -107,7 +107,8 @@ class ContainerOperations:
 
     async def _bring_start_forward(self, state: ContainerState, command: c.StartContainer, cause: Cause) -> None:
         """Make a start now that the restart policy has scheduled. The policy continues with its delay and count."""
-        if not state.start_deferred and state.failed_run != state.run:
+        is_after_boot = state.by_policy and not state.restart_count
+        if not (is_after_boot or state.start_deferred or state.failed_run == state.run):
             raise Rejected(Reason.NOT_MODIFIED, "")  # As in moby, it counts as running in the delay after an exit.
         self._check_namespace_owners(state)
         await request_start(self._store, self._settings.host.ephemeral, state, cause, command)

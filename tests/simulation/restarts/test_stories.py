@@ -16,6 +16,7 @@ from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
 from engine.reactors.container.files.storage import ContainerStorage
+from engine.reactors.container.policy_starts import PolicyStarts
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.explanations import listed_failures
 from tests.simulation.machine import Behaviour
@@ -152,6 +153,26 @@ def test_docker_start_does_not_wait_for_dependencies(tell: Any) -> None:
         await site.run("app", f"db:{HEALTHY}")
         site.failing.add("db")
         await site.reboot()
+        await trio.sleep(5)
+        await site.world.ask("POST", "/containers/app/start", status=204)
+        assert site.status("app") == {Status.RUNNING}
+
+    tell(story)
+
+
+def test_docker_start_right_after_a_boot_does_not_answer_that_the_container_runs(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The start by the policy is scheduled, but the engine has not looked at the dependencies yet."""
+
+    async def not_yet(*_: object) -> None:
+        await trio.sleep_forever()
+
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}")
+        monkeypatch.setattr(PolicyStarts, "restart", not_yet)
+        await site.reboot(shutdown=True)
         await trio.sleep(5)
         await site.world.ask("POST", "/containers/app/start", status=204)
         assert site.status("app") == {Status.RUNNING}
