@@ -42,6 +42,10 @@ lxc.environment = HYPOTHESIS_STORAGE_DIRECTORY=/tmp/hypothesis
 lxc.environment = ISHMAEL_PATIENCE=${ISHMAEL_PATIENCE:-1}
 CONFIG
 
+# The Python of .venv may be installed outside /usr.
+prefix=$(.venv/bin/python -c 'import sys; print(sys.base_prefix)')
+[ "$prefix" = /usr ] || echo "lxc.mount.entry = $prefix ${prefix#/} none rbind,ro,create=dir 0 0" >>"$guest/config"
+
 # newuidmap checks /etc/subuid even for root, so this range is granted in a mount namespace.
 echo "root:$first_id:65536" >"$guest/ids"
 unshare --mount sh -ec 'for file in /etc/subuid /etc/subgid; do mount --bind "$0/ids" $file; done; exec "$@"' "$guest" \
