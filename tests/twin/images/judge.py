@@ -61,24 +61,6 @@ def _effect(before: Mapping[str, Name], after: Mapping[str, Name]) -> str:
     return "sets a name" if is_changed else "sets no name"
 
 
-def _with_pulled_attestations(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
-    """Return what a name must have after an undo that has pulled its images again.
-
-    A name can have an image of its index without the attestation, if the image came with another name. A pull by the
-    index's digest brings that attestation too. If the index is then complete, a push sends all of it. Nothing else may
-    be added, and nothing may be lost.
-    """
-    saved = before["save"]
-    manifests = set(saved.get("manifests", ()))
-    attestations = {f"{saved['top']}: attestation of {image}" for image in manifests}
-    added = attestations.intersection(after["save"].get("manifests", ())) - manifests
-    if not added:
-        return before
-    content = {"top": saved["top"], "manifests": sorted(manifests | added)}
-    is_index_pushed = after["push"].get("top") == saved["top"]
-    return {**before, "save": saved | content, "push": before["push"] | (content if is_index_pushed else {})}
-
-
 class Judge:
     """One history, which begins with two empty daemons."""
 
@@ -374,10 +356,7 @@ class Judge:
 
         before = observe()
         outcome = command.apply(self._ishmael)
-        after = observe()
-        if command.after_push:
-            before = {name: _with_pulled_attestations(seen, after.get(name, seen)) for name, seen in before.items()}
-        self._expect("undo", {"status": OK, **before}, outcome | after)
+        self._expect("undo", {"status": OK, **before}, outcome | observe())
 
     def _check_rows(self) -> None:
         """Check that no platform of a name is listed as nameless, and that digests lead to what a registry has."""
