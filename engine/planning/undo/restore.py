@@ -293,8 +293,14 @@ def _following_names(created: ContainerCreated, network_ids: set[NetworkID]) -> 
 
 
 def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Command]:
-    """Add the images that do not exist, and their names. Of two records with one name, the first gets it."""
+    """Add the images that do not exist, and their names. Of two records with one name, the first gets it.
+
+    A record can also have a repository digest of another platform, as after `docker push --platform`. That name is
+    restored only if its own image exists or is restored too.
+    """
     targets: dict[str, Target] = {}
+    restored_ways: set[Digest] = set()
+    of_other_platforms: list[tuple[str, Target]] = []
     for record in records:
         image = record.removed.image
         if image is None:
@@ -306,6 +312,8 @@ def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Com
         documents = NO_DOCUMENTS if exists and record.held_image is None else image.documents
         yield from record_documents(documents)
         ways = _ways_to(image_id, documents, views.images.documents_of(image_id))
+        restored_ways |= ways
+        former_ways = _ways_to(image_id, image.documents)
         for name, target in image.tags.items():
             if successor_of_tag(name, target, views) is not None:
                 familiar = parse(name).familiar
@@ -318,10 +326,15 @@ def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Com
             if target.digest in ways:
                 is_gone = views.images.is_gone(target.image_id)  # After `rmi --platform`, it may be another image.
                 targets.setdefault(name, replace(target, image_id=image_id) if is_gone else target)
+            elif target.image_id != image_id and target.digest not in former_ways:
+                of_other_platforms.append((name, target))  # Digests are removed with the last tag of their repository.
             elif current is None:
                 targets.setdefault(name, _remainder(target, views.images, image_id, image.documents, ways))
         if not exists and not (image.tags or image.digests):
             yield from keep_target(views.images, image_id, image.target)
+    for name, target in of_other_platforms:
+        if target.digest in restored_ways or views.images.default_of(target) is not None:
+            targets.setdefault(name, target)
     yield from change_names(views.images, targets, at)
 
 

@@ -68,6 +68,13 @@ FIXED: dict[str, list[Command]] = {
         Undone(Remove("a:1")),
         Undone(Prune(everything=True), after_push=True),
     ],
+    "undo of a tag with the digest of another platform": [
+        Pull("a:1", "pair.zstd"),
+        Pull("a:1", "pair.zstd", OTHER),
+        Push("a:1", OTHER),
+        Undone(Remove("a:1", force=True)),
+        Push("a:1"),
+    ],
     "undo of one of two equal platforms": [Load({"a:1": "two-for-host"}), Undone(Remove("a:1", HOST, force=True))],
     "a load of one platform": [Load({"a:1": "pair"}), Load({"b:1": "pair"}, HOST)],
     "a removed platform comes with another name": [

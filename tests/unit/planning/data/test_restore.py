@@ -232,6 +232,23 @@ def test_a_tag_whose_manifest_is_gone_gets_the_only_one_that_its_image_has(views
     assert views.images.resolve("shop").manifest == other
 
 
+@pytest.mark.parametrize("other_image", ["exists", "is restored", "is gone"])
+def test_the_digest_of_another_platform_is_restored_only_for_its_own_image(views: Views, other_image: str) -> None:
+    """`docker push --platform` gives that digest, and `docker rmi` removes it with the last tag of its repository."""
+    manifest = replace(index_of("id-other", "other").manifests[0], descriptor=blob("other-manifest"))
+    other = image("other", names={}, documents=Documents(manifests=(manifest,)))
+    shop = kept(image(documents=index_of("id-shop")))
+    digests = {DIGEST: Target(digest=manifest.descriptor.digest, image_id="id-other")}
+    records = [replace(shop, removed=replace(shop.removed, image=replace(shop.removed.image, digests=digests)))]
+    if other_image == "exists":
+        put(views, other)
+    elif other_image == "is restored":
+        records.append(kept(other))
+    views.images.rehearse(restore.commands_for(records, views, TERMS.by, 300))
+    assert views.images.names_of("id-shop").all == (tag("shop"),)
+    assert views.images.names_of("id-other").all == (() if other_image == "is gone" else (DIGEST,))
+
+
 def test_a_name_means_a_removed_platform_again_that_fits_no_better_than_another(views: Views) -> None:
     platform = Platform(os="linux", architecture="s390x")
     other, shop = index_of("id-other", "other").manifests[0], index_of("id-shop").manifests[0]
