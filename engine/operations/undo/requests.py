@@ -386,11 +386,8 @@ class UndoOperations:
         platforms = image.platforms()
         for source in _sources(image):
             reference = parse(source)
-            request = PullRequest(
-                reference=reference,
-                platform=platforms.get(Digest(reference.digest)) or image.added.platform,
-                credentials=credentials_for(reference, credentials),
-            )
+            platform = platforms.get(Digest(reference.digest)) or image.added.platform
+            request = _pull_request(image, reference, platform, credentials)
             try:
                 image_id = await self._images.pull(request, _ignore_progress, cause)
             except (DriverError, Rejected) as error:
@@ -406,9 +403,10 @@ class UndoOperations:
         self, record: KeptState, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]
     ) -> None:
         """Pull an image that is back also with the other indexes and manifests to which the restored names refer."""
+        image = record.removed.image
+        assert image is not None, "only images are pulled"
         for reference, platform in self._lacking_manifests(record, records):
-            login = credentials_for(reference, credentials)
-            request = PullRequest(reference=reference, platform=platform, credentials=login)
+            request = _pull_request(image, reference, platform, credentials)
             with suppress(DriverError, Rejected):  # The name still gets its image, with a warning.
                 await self._images.pull(request, _ignore_progress, cause)
 
@@ -466,6 +464,18 @@ def _requester(cause: Cause) -> Cause:
 def _sources(image: RemovedImage) -> list[str]:
     """Return the digests by which to pull an image: those that it had at its removal first."""
     return list(dict.fromkeys((*image.digests, *image.sources)))
+
+
+def _pull_request(
+    image: RemovedImage, reference: Reference, platform: Platform, credentials: Mapping[str, Credentials]
+) -> PullRequest:
+    """Request a removed image with only the attestations that it had. Others would change what its tags push."""
+    return PullRequest(
+        reference=reference,
+        platform=platform,
+        credentials=credentials_for(reference, credentials),
+        attestations=frozenset(image.documents.digests),
+    )
 
 
 def _registries(pulls: Sequence[KeptState]) -> list[str]:

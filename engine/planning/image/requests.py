@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
@@ -20,6 +21,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
         is_base: The image is pulled for a build, as for `FROM`, and is stored without a name.
         stays_packed: Verify the layers, but unpack them only when their files are needed.
         keeps_digest: A digest in `reference` keeps the image from being dangling, as after `docker pull NAME@DIGEST`.
+        attestations: Pull only the attestations whose manifests have these digests. None pulls all of the image.
     """
 
     reference: Reference
@@ -30,6 +32,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_base: bool = False
     stays_packed: bool = False
     keeps_digest: bool = False
+    attestations: frozenset[Digest] | None = None
 
 
 class PushRequest(msgspec.Struct, frozen=True, kw_only=True):

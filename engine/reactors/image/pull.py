@@ -343,6 +343,8 @@ class ImagePuller:
         if resolved.index is None or self._attestations is None or request.is_base:
             return resolved.documents(())
         entries = [entry for entry in resolved.index.entries if entry.subject == resolved.remote.descriptor.digest]
+        if request.attestations is not None:
+            entries = [entry for entry in entries if entry.descriptor.digest in request.attestations]
         return resolved.documents(await self._attestations.pull(request, entries, hold, emit))
 
     async def _fetch_config(self, request: PullRequest, resolved: RemoteDocuments) -> ImageConfig:

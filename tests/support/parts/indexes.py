@@ -6,7 +6,8 @@ import json
 import urllib.parse
 from typing import Any
 
-from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, TestImage, image_of
+from engine.aggregates.values.image.descriptor import OCI_INDEX
+from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, TestImage, digest, image_of
 from tests.support.parts.transfers import BASE, TOP, pull
 from tests.support.served_engine import MemoryRegistry, TestEngine
 
@@ -27,6 +28,36 @@ NAME = "docker.io/library/multi"
 def multi(registry: MemoryRegistry, tag: str = "latest", **more: TestImage) -> str:
     images = {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN}
     return registry.push_index(NAME, tag, {**images, **{f"linux/{name}": image for name, image in more.items()}})
+
+
+def attestation_of(image: TestImage) -> TestImage:
+    return image_of(json.dumps({"subject": image.image_id}).encode(), compress="", oci=True)
+
+
+ATTESTATIONS = {image.image_id: attestation_of(image) for image in (NATIVE, FOREIGN)}
+
+
+def attested_index(registry: MemoryRegistry) -> str:
+    """Publish `multi` as buildx does, with an attestation for each platform. Return the digest of the index."""
+    index = json.loads(registry.manifests[f"{NAME}:{multi(registry)}"][1])
+    for image in (NATIVE, FOREIGN):
+        attestation = ATTESTATIONS[image.image_id]
+        index["manifests"].append(
+            {
+                "mediaType": attestation.media_type,
+                "digest": registry.push(NAME, "attestation", attestation),
+                "size": len(attestation.manifest),
+                "platform": {"os": "unknown", "architecture": "unknown"},
+                "annotations": {
+                    "vnd.docker.reference.type": "attestation-manifest",
+                    "vnd.docker.reference.digest": digest(image.manifest),
+                },
+            }
+        )
+    body = json.dumps(index).encode()
+    for key in ("latest", digest(body)):
+        registry.manifests[f"{NAME}:{key}"] = (OCI_INDEX, body)
+    return digest(body)
 
 
 async def listed(engine: TestEngine, query: str = "") -> list[Any]:

@@ -75,6 +75,12 @@ FIXED: dict[str, list[Command]] = {
         Undone(Remove("a:1", force=True)),
         Push("a:1"),
     ],
+    "undo pulls a platform that a name had without its attestation": [
+        Pull("b:1", "attested", OTHER),
+        Pull("c:1", "host-1"),
+        Remove("c:1"),
+        Undone(Prune(everything=True), after_push=True),
+    ],
     "undo of one of two equal platforms": [Load({"a:1": "two-for-host"}), Undone(Remove("a:1", HOST, force=True))],
     "a load of one platform": [Load({"a:1": "pair"}), Load({"b:1": "pair"}, HOST)],
     "a removed platform comes with another name": [

@@ -11,49 +11,30 @@ import pytest
 
 from engine.aggregates.image.image import RecordParent
 from engine.aggregates.values.ids import ImageID
-from engine.aggregates.values.image.descriptor import OCI_INDEX
 from engine.api.serializers.container_filters import image_name
 from engine.config.daemon import DaemonConfig
 from engine.reactors.image import attestations
-from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, TestImage, digest, image_of, layer_of
+from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, digest, image_of, layer_of
 from tests.support.parts.image_api import container
-from tests.support.parts.indexes import FOREIGN, FOREIGN_QUERY, NAME, NATIVE, both, listed, multi, on
+from tests.support.parts.indexes import (
+    ATTESTATIONS,
+    FOREIGN,
+    FOREIGN_QUERY,
+    NAME,
+    NATIVE,
+    attested_index,
+    both,
+    listed,
+    multi,
+    on,
+)
 from tests.support.parts.transfers import REPOSITORY, TOP, pull, push
 from tests.support.served_engine import CAUSE, MemoryRegistry, TestEngine, running_engine
 
 pytestmark = pytest.mark.root
 
-
-def attestation_of(image: TestImage) -> TestImage:
-    return image_of(json.dumps({"subject": image.image_id}).encode(), compress="", oci=True)
-
-
-ATTESTATIONS = {image.image_id: attestation_of(image) for image in (NATIVE, FOREIGN)}
 NATIVE_ATTESTATION = ATTESTATIONS[NATIVE.image_id]
 STATEMENT = json.loads(NATIVE_ATTESTATION.manifest)["layers"][0]["digest"]
-
-
-def attested_index(registry: MemoryRegistry) -> str:
-    """Publish `multi` as buildx does, with an attestation for each platform. Return the digest of the index."""
-    index = json.loads(registry.manifests[f"{NAME}:{multi(registry)}"][1])
-    for image in (NATIVE, FOREIGN):
-        attestation = ATTESTATIONS[image.image_id]
-        index["manifests"].append(
-            {
-                "mediaType": attestation.media_type,
-                "digest": registry.push(NAME, "attestation", attestation),
-                "size": len(attestation.manifest),
-                "platform": {"os": "unknown", "architecture": "unknown"},
-                "annotations": {
-                    "vnd.docker.reference.type": "attestation-manifest",
-                    "vnd.docker.reference.digest": digest(image.manifest),
-                },
-            }
-        )
-    body = json.dumps(index).encode()
-    for key in ("latest", digest(body)):
-        registry.manifests[f"{NAME}:{key}"] = (OCI_INDEX, body)
-    return digest(body)
 
 
 async def available(engine: TestEngine, name: str = "multi") -> list[bool]:
