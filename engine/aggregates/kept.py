@@ -79,6 +79,14 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def chain(self) -> tuple[ChainID, ...]:
         return tuple(layer.chain_id for layer in self.added.layers)
 
+    def documents_from(self, digest: Digest) -> set[Digest]:
+        """Return what the image had of an index or a manifest: that document, and its own attestations in it."""
+        manifests = {manifest.descriptor.digest: manifest.config.digest for manifest in self.documents.manifests}
+        indexes = (index for index in self.documents.indexes if index.descriptor.digest == digest)
+        entries = (entry for index in indexes for entry in index.entries if entry.digest in manifests)
+        own = (entry for entry in entries if entry.subject and manifests.get(entry.subject) == self.added.config.digest)
+        return {digest, *(entry.digest for entry in own)}
+
     def platforms(self) -> dict[Digest, Platform]:
         """Map the digest of each manifest or index of the image to the platform to request when pulling it."""
         image_id = self.added.config.digest

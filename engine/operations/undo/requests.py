@@ -413,13 +413,21 @@ class UndoOperations:
     def _lacking_manifests(
         self, record: KeptState, records: Sequence[KeptState]
     ) -> Iterator[tuple[Reference, Platform]]:
-        """Yield the restored digests whose index or manifest an image had and now lacks, with its platform there."""
+        """Yield the digests by which to pull what an image had for the restored names, with its platform there.
+
+        An image can lack an index, a manifest, or its attestations in an index that another platform has brought back.
+        """
         image = record.removed.image
         assert image is not None, "only images are pulled"
         platforms = image.platforms()
-        for name in [name for other in records if other.removed.image for name in other.removed.image.digests]:
+        restored = [other.removed.image for other in records if other.removed.image]
+        tagged = {target.digest for other in restored for target in other.tags.values()}
+        names = [name for other in restored for name in other.digests]
+        names += [source for source in image.sources if source.partition("@")[2] in tagged]
+        for name in dict.fromkeys(names):
             digest = Digest(name.partition("@")[2])
-            if digest in platforms and digest not in self._store.views.images.documents_of(record.removed.key).digests:
+            present = self._store.views.images.documents_of(record.removed.key).digests
+            if digest in platforms and not image.documents_from(digest).issubset(present):
                 yield parse(name), platforms[digest]
 
     async def _remove_pulled(self, pulled: Sequence[ImageID], records: Sequence[KeptState], cause: Cause) -> None:

@@ -34,6 +34,21 @@ def attestation_of(image: TestImage) -> TestImage:
     return image_of(json.dumps({"subject": image.image_id}).encode(), compress="", oci=True)
 
 
+def attestation_entry(image: TestImage) -> dict[str, Any]:
+    """Return the entry with which an index lists the attestation of an image."""
+    attestation = attestation_of(image)
+    return {
+        "mediaType": attestation.media_type,
+        "digest": digest(attestation.manifest),
+        "size": len(attestation.manifest),
+        "platform": {"os": "unknown", "architecture": "unknown"},
+        "annotations": {
+            "vnd.docker.reference.type": "attestation-manifest",
+            "vnd.docker.reference.digest": digest(image.manifest),
+        },
+    }
+
+
 ATTESTATIONS = {image.image_id: attestation_of(image) for image in (NATIVE, FOREIGN)}
 
 
@@ -41,19 +56,8 @@ def attested_index(registry: MemoryRegistry) -> str:
     """Publish `multi` as buildx does, with an attestation for each platform. Return the digest of the index."""
     index = json.loads(registry.manifests[f"{NAME}:{multi(registry)}"][1])
     for image in (NATIVE, FOREIGN):
-        attestation = ATTESTATIONS[image.image_id]
-        index["manifests"].append(
-            {
-                "mediaType": attestation.media_type,
-                "digest": registry.push(NAME, "attestation", attestation),
-                "size": len(attestation.manifest),
-                "platform": {"os": "unknown", "architecture": "unknown"},
-                "annotations": {
-                    "vnd.docker.reference.type": "attestation-manifest",
-                    "vnd.docker.reference.digest": digest(image.manifest),
-                },
-            }
-        )
+        registry.push(NAME, "attestation", ATTESTATIONS[image.image_id])
+        index["manifests"].append(attestation_entry(image))
     body = json.dumps(index).encode()
     for key in ("latest", digest(body)):
         registry.manifests[f"{NAME}:{key}"] = (OCI_INDEX, body)
