@@ -163,11 +163,13 @@ class UndoOperations:
                 warnings += [f"{user} uses a replaced volume or network, so it is restarted" for user in users]
         if dry_run:
             warnings += [f"{record.removed} would be pulled from its registry" for record in pulls]
-        warnings += [
-            f"{reference.familiar} could not be pulled for {platform}, so its tags may refer to another manifest now"
-            for record in pulls
-            for reference, platform in self._lacking_manifests(record, records)
-        ]
+        else:
+            warnings += [
+                f"{reference.familiar} could not be pulled completely for {platform}, so a push or a save of its tags "
+                "may have other content than before"
+                for record in pulls
+                for reference, platform in self._lacking_manifests(record, selection.records)
+            ]
         errors = [] if dry_run else await self._wait_for(selection.records)
         return Outcome(
             removal=removal,

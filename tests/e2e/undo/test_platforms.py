@@ -103,3 +103,9 @@ def test_platforms_that_were_pushed_alone_get_their_attestations_back(host: Host
     host.prune()
     assert host.undo() == []
     assert host.available() == [True] * 6
+
+
+def test_a_dry_run_does_not_report_that_a_pull_has_failed(host: Host) -> None:
+    host.pull(PLATFORM)
+    host.engine.cli("rmi", host.name)
+    assert host.undo("dry-run=1") == [f"image {host.name} would be pulled from its registry"]
