@@ -62,6 +62,14 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         return entry_rank(self.stated, self.platform, wanted, is_only_entry=is_only_entry)
 
     @property
+    def has_unique_platform(self) -> bool:
+        """Whether the index states a platform for the image, and lists no other image for that platform."""
+        if self.index is None or self.stated is None:
+            return False
+        platforms = [entry.platform.normalized for entry in self.index.entries if entry.platform is not None]
+        return platforms.count(self.stated.normalized) == 1
+
+    @property
     def digest(self) -> Digest:
         """The digest of the manifest; for an image alone, of its configuration."""
         return self.manifest.descriptor.digest if self.manifest else Digest(self.image.image_id)

@@ -22,6 +22,7 @@ from engine.aggregates.image.image import (
     ImageStatus,
     RecordBaseImage,
     RecordSignature,
+    RecordSource,
     with_blobs,
 )
 from engine.aggregates.image.transfer import ReportTransferDone
@@ -218,6 +219,8 @@ class ImagePuller:
                 platform = request.platform or self._host
                 base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)
                 also.insert(0, RecordBaseImage(image_id=image_id, base=base))
+            else:  # The name may select another platform, and records the source only for that one.
+                also.insert(0, RecordSource(image_id=image_id, reference=str(replace(repository, digest=digest))))
             tags = () if reference.digest else (reference,)
             await self._registrar.add(
                 image,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.image.image import BUILD, AddImage, ImageState, ImageStatus
+from engine.aggregates.image.image import BUILD, AddImage, ImageState, ImageStatus, RecordSource
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.platform import Platform, rank
@@ -100,11 +100,17 @@ class ImageRegistrar:
     async def add_pushed_digest(self, reference: Reference, target: Target, cause: Cause) -> None:
         """Record the name `repository@digest` for an image or index that has just been pushed.
 
-        Nothing is recorded if the image was removed during the push.
+        Each image that a pull of this name can select by its platform gets the name as a source, so that `docker undo`
+        can pull it. Nothing is recorded if the image was removed during the push.
         """
         async with self.names_lock:
             if resolved := self._images.default_of(target):
-                await self._set(self._targets([str(reference)], resolved.current_target), cause)
+                name = str(reference)
+                targets = self._targets([name], resolved.current_target)
+                naming = change_names(self._images, targets, self._store.clock.now_ns())
+                images = (choice.image for choice in self._images.choices(target) if choice.has_unique_platform)
+                sources = (RecordSource(image_id=image.image_id, reference=name) for image in images)
+                await self._append((*naming, *sources), cause)
 
     async def add_digests(self, image_id: ImageID, names: Sequence[str], cause: Cause) -> None:
         """Give an image that was imported from Docker the `repository@digest` names that it had there.

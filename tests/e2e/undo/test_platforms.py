@@ -109,3 +109,14 @@ def test_a_dry_run_does_not_report_that_a_pull_has_failed(host: Host) -> None:
     host.pull(PLATFORM)
     host.engine.cli("rmi", host.name)
     assert host.undo("dry-run=1") == [f"image {host.name} would be pulled from its registry"]
+
+
+@pytest.mark.parametrize("origin", ["pulled", "pushed"])
+def test_all_platforms_of_a_tag_are_pulled_again(host: Host, origin: str) -> None:
+    host.pull(*PLATFORMS)
+    if origin == "pushed":
+        host.load_instead()
+        host.engine.cli("push", host.name)
+    host.engine.cli("rmi", host.name)
+    assert host.undo(f"name={host.name}") == []
+    assert host.available() == [True] * 6

@@ -471,6 +471,19 @@ async def test_an_image_is_loaded_from_a_layout_that_also_has_its_signature(tmp_
         assert lines == [{"stream": f"Loaded image ID: {NATIVE.image_id}\n"}]
 
 
+async def test_a_pushed_index_is_no_source_for_two_images_of_one_platform(tmp_path: Path) -> None:
+    """A pull could select only one of them, so a prune must keep their layers for `docker undo`."""
+    registry = MemoryRegistry()
+    images = {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN, "linux/arm": on("arm", BASE), "linux/arm/v7": on("arm", TOP)}
+    _, index = registry.manifests[f"{NAME}:{registry.push_index(NAME, 'latest', images)}"]
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", "/images/load", layout_of(index_of(index), index, *contents(*images.values())))
+        await engine.ask("POST", f"/images/{digest(index)}/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == digest(index)
+        states = (engine.store.views.images.find(image.image_id) for image in images.values())
+        assert [bool(state.sources) for state in states] == [True, True, False, False]
+
+
 async def test_a_loaded_index_keeps_its_artifacts_and_a_second_compression(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     entries = (NATIVE, dataclasses.replace(NATIVE, compress="zstd", blobs={}).build(), signature())
