@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -104,28 +103,34 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
             if (kind, key) not in present and (needed := _needed(record, kind, key, later)) is not None:
                 records[needed.kept_id] = needed
                 present.update((kind, key) for key in _keys(needed))
-    for part in _other_platforms(list(records.values()), views):
-        records.setdefault(part.kept_id, part)
+    for tag, part in _other_platforms(list(records.values()), views):
+        if part.is_restorable:
+            records.setdefault(part.kept_id, part)
+        elif image := part.removed.image:
+            notes.append(f"{parse(tag).familiar} comes back without its platform {image.added.platform}: {part.lost}")
     notes += _newer_volumes(list(records.values()), views)
     notes += _stopped_namespace_owners(list(records.values()), views)
     return Selection(records=tuple(records.values()), lost=tuple(lost), notes=tuple(notes))
 
 
-def _other_platforms(records: Sequence[KeptState], views: Views) -> list[KeptState]:
-    """Return the images without a name that were deleted with a tag of their index, each from its first removal."""
+def _other_platforms(records: Sequence[KeptState], views: Views) -> list[tuple[str, KeptState]]:
+    """Return the images without a name that were deleted with a tag of their index, each after that tag.
+
+    The record is that of the image's first removal that can be restored, or else one that cannot.
+    """
     images = [(record.at, record.removed.image) for record in records if record.removed.image is not None]
-    untagged_at = {target.digest: at for at, image in images for target in image.tags.values()}
+    untagged = {target.digest: (at, tag) for at, image in images for tag, target in image.tags.items()}
     restored = {record.removed.key for record in records}
-    parts: dict[str, KeptState] = {}
-    for record in views.kept.listed() if untagged_at else ():
+    parts: dict[str, tuple[str, KeptState]] = {}
+    for record in sorted(views.kept.listed() if untagged else (), key=lambda record: not record.is_restorable):
         image = record.removed.image
         key = record.removed.key
-        if image is None or image.tags or not record.is_restorable or key in restored:
+        if image is None or image.tags or key in restored:
             continue
         present = {index.descriptor.digest for index in views.images.indexes_of(key)}
         lacking = {index.descriptor.digest for index in image.documents.indexes} - present
-        if any(untagged_at.get(index, math.inf) <= record.at for index in lacking):
-            parts.setdefault(key, record)
+        if tags := [tag for at, tag in map(untagged.__getitem__, lacking & untagged.keys()) if at <= record.at]:
+            parts.setdefault(key, (min(tags), record))
     return list(parts.values())
 
 

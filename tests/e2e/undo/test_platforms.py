@@ -120,3 +120,12 @@ def test_all_platforms_of_a_tag_are_pulled_again(host: Host, origin: str) -> Non
     host.engine.cli("rmi", host.name)
     assert host.undo(f"name={host.name}") == []
     assert host.available() == [True] * 6
+
+
+def test_a_platform_that_no_registry_has_had_is_named_as_missing(host: Host) -> None:
+    host.pull(PLATFORM, OTHER_PLATFORM)
+    host.load_instead()
+    host.pull(PLATFORM)
+    host.engine.cli("rmi", host.name)
+    (warning,) = host.undo(f"name={host.name}")
+    assert warning.startswith(f"{host.name} comes back without its platform {OTHER_PLATFORM}: less than 100%")
