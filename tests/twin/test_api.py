@@ -10,7 +10,7 @@ from tests.support.engine import Daemon
 from tests.twin.api import ApiMachine
 from tests.twin.hosts import ROUTES
 from tests.twin.machine import explore, trial
-from tests.twin.observations import response
+from tests.twin.observations import PROBE_INTERVAL_NS, response
 from tests.twin.requests import FAILS, MOUNTS, ON_CONTAINER, TRAPS
 from tests.twin.twins import CURRENT_VERSION, Twins, running_registries
 
@@ -320,6 +320,13 @@ def test_the_health_after_a_pause(twins: Twins) -> None:
     machine.pause("xc")
     machine.unpause("xc")
     assert twins.ishmael.json("/containers/xc/json")["State"]["Health"]["Status"] == "starting"
+
+
+def test_the_health_after_the_pause_of_a_commit(twins: Twins) -> None:
+    machine = ApiMachine(twins)
+    machine.create("xc", {"Healthcheck": {"Test": ["CMD", "true"], "Interval": PROBE_INTERVAL_NS}, "HostConfig": {}})
+    machine.start("xc")
+    machine.commit("xc", "ia", None)
 
 
 def test_a_start_that_fails_at_its_second_network_leaves_no_address(twins: Twins) -> None:
