@@ -75,6 +75,7 @@ def test_no_other_module_reads_private_names_of_libraries(modules: Modules) -> N
                     defined.add(node.attr)
                 used.add((path, node.attr))
     assert {(path, name) for path, name in used if name not in defined} == {
+        (HYPERCORN_ADAPTER, "_close_stream"),
         (QUART_ADAPTER, "_create_request_from_scope"),
         (SIGSTORE_ADAPTER, "_verify_set"),
     }
@@ -111,7 +112,9 @@ def test_hypercorn_still_has_the_internals_that_the_adapter_uses() -> None:
     assert "await self._create_stream(event)" in event_loop
     assert "await self.can_read.clear()" in event_loop
     assert "await self.can_read.set()" in inspect.getsource(H11Protocol._maybe_recycle)
-    assert "if not self.closed:" in inspect.getsource(HTTPStream.app_send)
+    assert "await self._maybe_recycle()" in event_loop
+    assert "self.stream = None" in inspect.getsource(H11Protocol._close_stream)
+    assert "raise ClientDisconnectedError()" in inspect.getsource(HTTPStream.app_send)
 
 
 def test_quart_still_has_the_internals_that_the_adapter_uses() -> None:

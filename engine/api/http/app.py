@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import trio
 from hypercorn.typing import ASGIReceiveCallable, ASGISendCallable
 from quart import Response
-from quart.ctx import RequestContext
+from quart.ctx import AppContext
 from quart.typing import ResponseTypes
 from quart.wrappers.base import BaseRequestWebsocket
 from quart_trio import QuartTrio
@@ -116,14 +116,14 @@ class EngineApp(QuartTrio):
         self.after_request(_with_warnings)
         self.register_error_handler(Exception, errors.render)
 
-    async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
+    async def full_dispatch_request(self, ctx: AppContext) -> ResponseTypes:
         state = current_request().state
         restriction = cast("Restriction | None", state.get("restriction"))
         if restriction is None and (location := state.get("clean_target")):
             return await _with_common_headers(Response(b"", 301, {"Location": location}))
         if restriction is None and (excess := state.get("excess")):  # A restriction paces the client before it refuses.
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
-        route = cast(Route, partial(super().full_dispatch_request, request_context))
+        route = cast(Route, partial(super().full_dispatch_request, ctx))
         middlewares = (*self.middleware, *self.innermost)
         if restriction is not None:
             middlewares = (restriction.admit, *middlewares, restriction.redact)

@@ -8,6 +8,8 @@ Differences from hypercorn:
 - Routes handle `Upgrade: h2c`, because BuildKit's clients use it for a gRPC hijack.
 - Routes handle websockets, because a route must check before the handshake whether there is a process to attach to.
 - A disconnect is noticed even while another request waits behind the current one.
+- A route runs to its end if its client has left, and what it still sends is discarded.
+- A connection is reused or closed only when its route has ended. It is closed if request or response is incomplete.
 - A URL may have bytes that are not ASCII, as in net/http. curl does not escape those of a query.
 """
 
@@ -27,7 +29,7 @@ import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData, Updated
-from hypercorn.protocol.events import Body, EndBody
+from hypercorn.protocol.events import Body, EndBody, StreamClosed
 from hypercorn.protocol.events import Event as StreamEvent
 from hypercorn.protocol.events import Request as RequestEvent
 from hypercorn.protocol.events import Response as ResponseEvent
@@ -36,7 +38,7 @@ from hypercorn.protocol.http_stream import HTTPStream
 from hypercorn.trio.task_group import TaskGroup
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ASGIReceiveEvent, ASGISendEvent, ConnectionState, Scope
-from hypercorn.utils import parse_socket_addr
+from hypercorn.utils import ClientDisconnectedError, parse_socket_addr
 
 from engine.api.http.app import EngineApp, Restriction
 from engine.api.http.errors import log_interruption
@@ -263,8 +265,12 @@ class RequestRunner(TaskGroup):
         inbox: Inbox,
         send: Callable[[ASGISendEvent | None], Awaitable[None]],
     ) -> None:
+        async def send_if_connected(message: ASGISendEvent | None) -> None:
+            with suppress(ClientDisconnectedError):
+                await send(message)
+
         try:
-            await app(scope, inbox.take, send, trio.to_thread.run_sync, trio.from_thread.run)
+            await app(scope, inbox.take, send_if_connected, trio.to_thread.run_sync, trio.from_thread.run)
         except Exception as error:
             log_interruption(error)
         finally:
@@ -386,8 +392,24 @@ class EngineProtocol(H11Protocol):
         elif isinstance(event, EndBody):
             if end := self._encode(h11.EndOfMessage()):
                 await self.send(RawData(data=end))
+        elif isinstance(event, StreamClosed):
+            await self._end_request()
         else:
             await super().stream_send(event)
+
+    async def _end_request(self) -> None:
+        """Prepare for the next request, or close the connection."""
+        if self.stream is None:  # The client has left.
+            return
+        await self._close_stream()
+        if self.connection.our_state is h11.DONE and self.connection.their_state is h11.DONE:
+            await super()._maybe_recycle()
+        else:
+            await self.can_read.set()
+            await self.send(Closed())
+
+    async def _maybe_recycle(self) -> None:
+        """Do nothing at the end of a request's body, where hypercorn would cut the route off during a shutdown."""
 
     async def _send_head(self, event: ResponseEvent) -> None:
         fields = [*event.headers, (b"date", formatdate(usegmt=True).encode())]

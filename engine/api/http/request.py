@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl
 
 import quart
 import trio
-from quart.globals import request_ctx
+from quart.globals import app_ctx
 from quart_trio.wrappers.request import TrioRequest
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import RequestEntityTooLarge, RequestTimeout, TooManyRequests
@@ -220,4 +220,4 @@ request = cast(EngineRequest, quart.request)
 
 def current_request() -> EngineRequest:
     """Return the request object of this task instead of the proxy."""
-    return cast(EngineRequest, request_ctx.request)
+    return cast(EngineRequest, app_ctx.request)
