@@ -5,8 +5,6 @@ and a part of the large one change. The engine's data root is on an ext4 image o
 bytes are counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

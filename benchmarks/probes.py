@@ -4,8 +4,6 @@ It counts the bytes that reach the device, beside dockerd's, and what the event 
 repeated execs about every half hour, so a shorter run understates both. Usage: `python -m benchmarks.probes`, as root.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

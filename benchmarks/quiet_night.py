@@ -3,8 +3,6 @@
 Each project has one service, and every third has a pinned tag. Usage: `python -m benchmarks.quiet_night`, as root.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import re

@@ -5,8 +5,6 @@ system, and the engine's memory and the time of a list while containers are crea
 loop devices in /var/tmp.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

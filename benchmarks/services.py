@@ -4,8 +4,6 @@ It runs three real managers, then one. The workers speak the real protocol from 
 assignments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import resource

@@ -1,7 +1,5 @@
 """The entry point of `ishmaeld`."""
 
-from __future__ import annotations
-
 import sys
 
 from engine.cli.main import main as _main

@@ -1,7 +1,5 @@
 """The version of the engine, and the versions of Docker and its API that it serves."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from engine.lib.gocompat import regexp

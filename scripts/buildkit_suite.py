@@ -8,8 +8,6 @@ attestations. With FRONTEND_GATEWAY_ONLY=local:FILE the tests run BuildKit's fro
 made of a static busybox, so tests that need a package manager or a known digest fail, also with dockerd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

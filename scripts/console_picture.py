@@ -4,8 +4,6 @@ A real engine runs the containers, in a network namespace of its own. Their imag
 shell scripts play their programs.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 All files are in a temporary folder, and the engine has its own network namespace. At the end nothing is left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

@@ -13,8 +13,6 @@ python-on-whales drives the docker CLI, and its swarms need the address UPLINK. 
 one line per module: passed, failed, skipped. Its exit status is pytest's. Needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Generates the modules and stubs of engine/lib/rpc/proto from its .proto files: `python -m scripts.generate_proto`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

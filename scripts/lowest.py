@@ -3,8 +3,6 @@
 `make trial NAME=versions PART=lowest` uses them.
 """
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

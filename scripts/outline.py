@@ -1,7 +1,5 @@
 """The API's routes without an engine behind them: for lists of routes."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock
 
 from engine.api.app import create_app

@@ -6,8 +6,6 @@ build. So a process keeps its code for its life, whatever is installed later. de
 removes unused builds, and sets up the service.
 """
 
-from __future__ import annotations
-
 import argparse
 import email.utils
 import hashlib

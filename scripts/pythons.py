@@ -1,7 +1,5 @@
 """Prints the versions of Python that have a package, as JSON: `python3 -m scripts.pythons`. It needs no library."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ apt, pip and npm fetch the packages first, with this machine's own settings. The
 the loopback of the engine's network namespace. Takes some minutes; the folder in the argument keeps the packages.
 """
 
-from __future__ import annotations
-
 import functools
 import http.server
 import subprocess

@@ -1,7 +1,5 @@
 """Prints the notes of a release: `python -m scripts.release_notes v0.1.0`."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The API without an engine, for Quart's own tools: `quart --app scripts.routes routes` lists all routes."""
 
-from __future__ import annotations
-
 from scripts.outline import outline
 
 app = outline()

@@ -6,8 +6,6 @@ Prints one operation per line (parameters, filters, statuses, body), then one de
 fields). Managed plugins are left out.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

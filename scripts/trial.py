@@ -9,8 +9,6 @@ and leaves out those that are recorded for the same commit. So it continues afte
 the commit, so a round that was interrupted is repeated as it was, and an interruption cannot get rid of a bad seed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -11,8 +11,6 @@ With VM_ARCHITECTURE=arm64, the guest has the processor of a Raspberry Pi 5 and 
 needs Linux 6.7 or later.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

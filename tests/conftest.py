@@ -1,7 +1,5 @@
 """Settings and fixtures for the whole test session."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

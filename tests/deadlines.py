@@ -1,7 +1,5 @@
 """Time limits of tests. They end a test that hangs; how fast something is belongs in a benchmark."""
 
-from __future__ import annotations
-
 import os
 
 PATIENCE = float(os.environ.get("ISHMAEL_PATIENCE", "1"))

@@ -1,7 +1,5 @@
 """How much the tests repeat, and with which seeds: small fixed samples in the suite, and new ones in trials."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

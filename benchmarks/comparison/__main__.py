@@ -4,8 +4,6 @@ A run of all measures replaces benchmarks/results.json, and the figures in READM
 prints its table, and leaves its raw results in build/bench.json.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import datetime

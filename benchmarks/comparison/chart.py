@@ -1,7 +1,5 @@
 """An SVG chart of how start, list and memory grow with the number of running containers."""
 
-from __future__ import annotations
-
 import math
 from html import escape
 from statistics import median

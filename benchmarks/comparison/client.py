@@ -1,7 +1,5 @@
 """A small client of the Docker Engine API. It keeps one connection for each thread, and adds little to the times."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import select

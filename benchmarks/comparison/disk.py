@@ -1,7 +1,5 @@
 """A disk for one engine, whose writes can be counted at the device."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

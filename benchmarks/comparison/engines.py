@@ -1,7 +1,5 @@
 """Finds and runs the engines. Each keeps its defaults, except for paths and what its host does not allow."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """A host for one engine: its own namespaces, cgroups and folder, which are all removed together."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

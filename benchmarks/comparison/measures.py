@@ -4,8 +4,6 @@ A measure is a generator. It prepares a new engine, and yields the samples of on
 need not clean up, because the engine's host is discarded.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Writes the figures of README.md and docs/performance.md from the raw results."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 from statistics import median

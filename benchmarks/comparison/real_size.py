@@ -3,8 +3,6 @@
 The data is real: the programs that `make tools` has fetched, and the project's Python packages.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import secrets

@@ -1,7 +1,5 @@
 """The raw results of one run, as they are stored."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

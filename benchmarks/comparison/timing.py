@@ -1,7 +1,5 @@
 """What all measures use: the clock, an idle machine, and a registry."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Every run leaves its samples, its chart and the engine's log in build/soak.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """An SVG chart of the samples of a soak test, with a panel for each measure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

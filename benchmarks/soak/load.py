@@ -1,7 +1,5 @@
 """The load of the soak test. Each round does the same, and leaves the same containers running."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The processes of a soak test, and the CPU time that they have used together."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

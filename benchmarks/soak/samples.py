@@ -1,7 +1,5 @@
 """What the soak test measures after each round, and the file of these samples."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import os

@@ -5,8 +5,6 @@ exceeds that in the middle third by no more than its tolerance. The history cann
 of every event, so it has a limit for each event instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median

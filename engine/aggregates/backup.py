@@ -4,8 +4,6 @@ The engine records the result of the last backup, the expected time between back
 backups themselves are in a restic repository, which only the client knows. See docs/reference/backups.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, assert_never
 

@@ -6,8 +6,6 @@ replicated log of a swarm.
 Callers also pass a decider to say which type of state they want: `state(CONTAINER, id)` returns a `ContainerState`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from engine.aggregates import backup, kept, legacy_deployments, plugin, snapshot, timer, upgrade, volume

@@ -5,8 +5,6 @@ I/O; time, ids and randomness come in as fields of the command. The application 
 loads the folded state of a stream, calls `decide`, and appends the returned events.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any, ClassVar, Generic, TypeVar

@@ -6,8 +6,6 @@ delete neither these files nor the object's encryption key. A record whose files
 that users can see what is lost. See docs/internals/design/undo.md.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never

@@ -5,8 +5,6 @@ still read: which data snapshots were taken, which images were rolled back, and 
 a later version first starts, it converts them and ends the stream (operations/upgrade/legacy.py).
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import msgspec

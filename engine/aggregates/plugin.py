@@ -5,8 +5,6 @@ recording it as enabled. To disable or remove a plugin, it records the event fir
 crash can only leave files or a process that the log does not know, and the next engine start removes those.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar, assert_never
 

@@ -15,8 +15,6 @@ symbolic link is also restored in place, because a swap would move the mount or 
 If the user discards the current data, a restore saves nothing, and overwrites an existing volume in place.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

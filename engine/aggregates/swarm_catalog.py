@@ -3,8 +3,6 @@
 A decider holds the rules of one kind of object, such as services. An engine without a swarm does not load this module.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from engine.aggregates.catalog import ALL_DECIDERS, CLUSTER, CONFIG, GRANTS, NAME, NODE, SECRET

@@ -7,8 +7,6 @@ The stream of upgrades also has the *record* of each project: how a person last 
 because it must outlive the project's containers and its history of upgrades, as after `compose down`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, assert_never
 

@@ -8,8 +8,6 @@ Kept upgrades form a stack. `docker rollback` normally undoes the newest one tha
 docs/internals/design/upgrades.md.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

@@ -1,7 +1,5 @@
 """A volume: created, referenced by containers, and removed. A container's removal releases its volumes."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

@@ -4,8 +4,6 @@ The name follows from the route that the request matched, never from the text of
 without an entry here, but it needs one in risks.py.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

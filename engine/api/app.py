@@ -3,8 +3,6 @@
 `quart --app scripts.routes routes` lists all routes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from quart import Blueprint

@@ -1,7 +1,5 @@
 """The operations behind the routes, as the engine hands them to `create_app`. No route gets the whole record."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 

@@ -4,8 +4,6 @@ Newer fields are dropped if older versions ignored them, and refused if the clie
 ignored. Source: moby daemon/server/router/container/container_routes.go postContainersCreate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

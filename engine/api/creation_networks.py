@@ -5,8 +5,6 @@ moby daemon/server/router/container/container_routes.go (handleMACAddressBC, han
 epConfigForNetMode).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

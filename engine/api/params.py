@@ -3,8 +3,6 @@
 Source: moby daemon/server/httputils/form.go, api/pkg/authconfig.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Mapping, Sequence
@@ -184,7 +182,7 @@ def credentials_by_registry(request: EngineRequest) -> Mapping[str, Credentials]
         return {}
     try:
         return credentials_from(base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_"))
-    except (binascii.Error, msgspec.MsgspecError, ValueError, RecursionError):
+    except binascii.Error, msgspec.MsgspecError, ValueError, RecursionError:
         return {}
 
 

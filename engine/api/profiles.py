@@ -1,7 +1,5 @@
 """Profiles of the running engine for `go tool pprof`. Source: google/pprof proto/profile.proto."""
 
-from __future__ import annotations
-
 import gzip
 import signal
 import time

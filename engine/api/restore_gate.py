@@ -1,7 +1,5 @@
 """Refuses new containers for a project whose restore has not finished, so that it cannot start on half of its data."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

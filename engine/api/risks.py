@@ -4,8 +4,6 @@ Every route's action must be in this table. docs/reference/actions.md is generat
 rules that allow an action that is not plain.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

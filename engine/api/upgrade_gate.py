@@ -1,7 +1,5 @@
 """Refuses the requests that would change a project during its upgrade or rollback, unless they have its token."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

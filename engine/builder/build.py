@@ -1,7 +1,5 @@
 """The state of one build while it runs, and what it shares with the other builds of its client's command."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Hashable, Iterable, Mapping
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Helpers for the concurrent tasks of a build."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, TypeVar
 

@@ -3,8 +3,6 @@
 Large requests are decoded in a thread, because counting and converting takes some microseconds for each element.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

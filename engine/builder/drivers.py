@@ -1,7 +1,5 @@
 """The drivers that builds use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

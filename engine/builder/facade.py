@@ -1,7 +1,5 @@
 """The builder as the API sees it, and the place where its components are put together."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 

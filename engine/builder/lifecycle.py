@@ -4,8 +4,6 @@ A build is in the log before anything is done for it. However it ends, its end i
 are discarded when the last build of its client's command has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 

@@ -3,8 +3,6 @@
 It recovers at the engine's start, receives the exits of steps, and triggers the cache's garbage collection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

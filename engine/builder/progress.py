@@ -4,8 +4,6 @@ Kept in memory as long as the build, so that a client may start to follow at any
 limited to 2 MiB, and its end follows when the vertex completes, as in BuildKit. None of it is in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager
 

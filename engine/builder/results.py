@@ -1,7 +1,5 @@
 """The results of a build's sources and steps."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec

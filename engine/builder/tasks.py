@@ -1,7 +1,5 @@
 """The tasks of the builder that outlast a request."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

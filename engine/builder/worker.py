@@ -1,7 +1,5 @@
 """The engine as a BuildKit worker: the platforms, labels and version that it reports to clients and frontends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from engine.aggregates.values.image.platform import Platform

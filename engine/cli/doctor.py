@@ -4,8 +4,6 @@ It asks a running engine, or examines the data of a stopped one, and formats the
 repairs the differences (docs/internals/design/recovery.md). The command takes the flags of the engine that it examines.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import http.client

@@ -6,8 +6,6 @@ does not change the log: the encrypted bytes and the hash chain stay as they are
 decrypted.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

@@ -3,8 +3,6 @@
 The engine does the work, so it continues if this command is interrupted.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -3,8 +3,6 @@
 bootstrap.py runs the engine. This module prints the reason if the start fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import gc

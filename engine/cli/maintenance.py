@@ -4,8 +4,6 @@ These are `migrate`, `migrate-back`, `import-docker`, `check-import`, `dry-run`,
 `teardown`. They take the options with which the engine is started.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Collection, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Entering the user namespace of a rootless engine, which every command does before it loads the engine."""
 
-from __future__ import annotations
-
 from engine.config.daemon import DaemonConfig
 
 

@@ -4,8 +4,6 @@ The former log is set aside, and so are the files of containers that are newer t
 the data root before anything is moved, and an interrupted restore can be repeated.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import shutil

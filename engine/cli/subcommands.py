@@ -3,8 +3,6 @@
 They are parsed before the engine is imported, which a rootless command would otherwise do again after each exec.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """`ishmaeld test-webhook`: sends a test message with the settings in daemon.json, and prints the answer."""
 
-from __future__ import annotations
-
 import socket
 from urllib.parse import parse_qsl, urlsplit
 

@@ -3,8 +3,6 @@
 See docs/reference/access.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase  # noqa: TID251 - the administrator's patterns, on the engine's own names
 

@@ -3,8 +3,6 @@
 Source: moby daemon/config/builder.go, daemon/internal/builder-next/controller.go (getEntitlements, getGCPolicy).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

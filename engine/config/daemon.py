@@ -7,8 +7,6 @@ An option of dockerd that this engine does not implement is refused at start-up,
 engine does anyway. An ignored setting would mislead the administrator.
 """
 
-from __future__ import annotations
-
 import enum
 import ipaddress
 import urllib.parse

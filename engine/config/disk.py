@@ -1,7 +1,5 @@
 """The key `disk` of daemon.json: how much space the engine keeps free, and which images it may delete for that."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.lib.clock import SECOND_NS

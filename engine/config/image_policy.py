@@ -3,8 +3,6 @@
 See docs/reference/signed-images.md.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Collection, Iterator, Mapping

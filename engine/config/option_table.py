@@ -4,8 +4,6 @@
 daemon/command/config.go, config_unix.go, options.go.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Converts the value of an option, from a flag's text or from daemon.json, to its type in DaemonConfig."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any

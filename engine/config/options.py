@@ -4,8 +4,6 @@ option_table.py lists the options, and option_values.py converts their values. S
 (findConfigurationConflicts).
 """
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import contextlib

@@ -3,8 +3,6 @@
 Source: moby daemon/command/daemon.go (setProxies, overrideProxyEnv), daemon/info.go (getConfigOrEnv).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import MutableMapping
 

@@ -7,8 +7,6 @@ value.
 Source: moby daemon/reload.go.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 

@@ -1,7 +1,5 @@
 """The user of a rootless engine, and that user's default paths. See docs/internals/design/rootless.md."""
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The key `sockets` of daemon.json: further unix sockets with few rights. See docs/reference/sockets.md."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated
 

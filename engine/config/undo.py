@@ -1,7 +1,5 @@
 """The key `undo` of daemon.json: how long removed objects are kept, and how much space they may take."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -3,8 +3,6 @@
 Operations that only the API uses are created here. The others are shared with the reactors, and are taken from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ never use are imported here, inside functions, and handed on as factories. daemo
 drivers, daemon/process.py handles signals, and daemon/host_facts.py reads the host.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

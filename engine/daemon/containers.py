@@ -1,7 +1,5 @@
 """Creates the reactors of containers, and the parts that they share with operations, builds and plugins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -4,8 +4,6 @@ An engine writes no heartbeat, so that an idle disk can sleep. After a crash or 
 the last moment at which the engine certainly ran.
 """
 
-from __future__ import annotations
-
 import logging
 
 import trio

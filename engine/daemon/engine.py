@@ -5,8 +5,6 @@ differences are repaired. Only then can requests be served. Concrete drivers, so
 bootstrap.py, or to a simulation.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

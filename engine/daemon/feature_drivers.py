@@ -1,7 +1,5 @@
 """Picks from the engine's full set of drivers the subset that each feature needs, such as images or builds."""
 
-from __future__ import annotations
-
 from engine.builder.drivers import BuildDrivers, StepDrivers
 from engine.drivers.interfaces.drivers import Drivers
 from engine.reactors.container.networking.sandbox import SandboxDrivers

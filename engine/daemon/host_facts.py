@@ -1,7 +1,5 @@
 """Reads facts about the host: files of /etc and /proc, and the path of the init binary."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping
@@ -123,7 +121,7 @@ def _egress_obstacle(config: DaemonConfig) -> str:
 def _ephemeral_range() -> EphemeralRange:
     try:
         first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return EphemeralRange(has_ipv6=_can_listen_on_ipv6())
     return EphemeralRange(first=int(first), last=int(last), has_ipv6=_can_listen_on_ipv6())
 

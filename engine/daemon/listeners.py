@@ -4,8 +4,6 @@ Owns opening them, their owner and mode, and cleaning up. Source: moby daemon/li
 `docker`; an unknown group only causes a warning), sd_listen_fds(3).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

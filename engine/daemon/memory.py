@@ -1,7 +1,5 @@
 """The memory of the engine's process: the heap and garbage collection."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import time

@@ -4,8 +4,6 @@ A lock would be safer, but other tools read dockerd's pidfile as a number, and i
 is moby's (pkg/pidfile): if the file has the pid of another living process, the start is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator
@@ -51,7 +49,7 @@ def _refuse_if_alive(file: Path) -> None:
 def _read(file: Path) -> int:
     try:
         return int(file.read_text().strip() or "0")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

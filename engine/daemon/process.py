@@ -1,7 +1,5 @@
 """The engine's process: its signals, and settings of its interpreter."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

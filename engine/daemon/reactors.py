@@ -4,8 +4,6 @@ A new reactor is a line in `Reactors` and an entry in `in_order`. Each part is c
 Creating them has no effect on the machine, so a read-only engine has the same ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol

@@ -6,8 +6,6 @@ the engine's id.
 Source: moby daemon/daemon_unix.go (setupDaemonRoot), daemon/daemon.go (exec root), CVE-2021-41091.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

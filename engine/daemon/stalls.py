@@ -1,7 +1,5 @@
 """Logs a warning when a task blocks the event loop for too long, because the engine can do nothing else meanwhile."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -3,8 +3,6 @@
 Finds the reason in the exceptions of nested nurseries. Any other failure is a bug and keeps its traceback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

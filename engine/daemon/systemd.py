@@ -1,7 +1,5 @@
 """Notifies systemd of the engine's state (sd_notify(3) without its library), and asks it about the host."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket
@@ -46,7 +44,7 @@ def service_flags() -> list[str]:
     try:
         command = ["systemctl", "show", "--value", "--property=ExecStart", "ishmael.service"]
         shown = subprocess.run(command, capture_output=True, text=True, timeout=QUERY_S, check=False).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return []
     program, *flags = shown.partition("argv[]=")[2].partition(" ; ")[0].split(" ")
     return [flag for flag in flags if "$" not in flag] if program.endswith("/ishmaeld") else []

@@ -4,8 +4,6 @@ A reactor repeats its work until the outcome is recorded. A request cannot wait 
 Otherwise a build would count as running, or a container would stay paused for a commit, until the next start.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager

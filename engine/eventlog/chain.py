@@ -5,8 +5,6 @@ positions of a commit and its leaves. Each column is prefixed with its length, s
 column unnoticed. A leaf does not contain its position, so an event that was moved can be identified by its leaf.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ All managers share the key for values; a new manager receives it over its first 
 single secret cannot be erased, unlike in a node's own vault (vault.py).
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import errno
@@ -150,7 +148,7 @@ def parse_unlock_key(text: str) -> bytes:
     encoded = text.removeprefix(UNLOCK_PREFIX)
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         key = b""
     if encoded == text or len(key) != KEY_BYTES:
         raise ValueError("invalid key string")

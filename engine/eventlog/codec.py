@@ -4,8 +4,6 @@ Converts an event and its envelope to (topic, state) and back; upcasters convert
 depend on module paths. Does not know: where rows are stored, who writes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import GenericAlias
 from typing import Any

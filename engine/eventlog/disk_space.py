@@ -7,8 +7,6 @@ process with SIGBUS. So a database is opened only if there is room.
 A reserve lets an engine start on a full disk, and record removals there, so that its user can free the space.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The format of an encrypted value: AES-256-GCM, with the owner as associated data. vault.py has the keys."""
 
-from __future__ import annotations
-
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.encrypted import EncryptedValue

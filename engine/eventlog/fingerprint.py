@@ -6,8 +6,6 @@ that changes one aggregate therefore invalidates only the state derived from tha
 numbers kept by hand, but it cannot be forgotten.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

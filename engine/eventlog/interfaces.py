@@ -1,7 +1,5 @@
 """What the rest of the engine sees of a log. `Application` and `ReadOnlyLog` implement both protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol, TypeVar
 

@@ -4,8 +4,6 @@ The library's own mapper stores module paths as topics and cannot create slotted
 names, and msgpack that is decoded straight into the event's class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from eventsourcing.domain import DomainEventProtocol

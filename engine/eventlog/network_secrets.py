@@ -1,7 +1,5 @@
 """Encrypts the secret options of networks and endpoints before they enter a node's log."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

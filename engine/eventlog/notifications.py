@@ -3,8 +3,6 @@
 A notification's id is the event's position. Ids have gaps only where retention removed events from the archive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sqlite3

@@ -10,8 +10,6 @@ predicate on the state of one stream. The writer evaluates it right after each e
 every state.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence

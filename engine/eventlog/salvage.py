@@ -4,8 +4,6 @@ Owns: the message about the damage, and `ReadOnlyLog`, which replaces the applic
 file is changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Helpers for the engine's SQLite files: private permissions, room in the write-ahead log, errors as DriverError."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

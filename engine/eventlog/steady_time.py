@@ -1,7 +1,5 @@
 """The time by which old events, kept objects and snapshots expire."""
 
-from __future__ import annotations
-
 import trio
 
 from engine.lib.clock import SECOND_NS, Clock

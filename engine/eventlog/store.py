@@ -1,7 +1,5 @@
 """The engine's recorded state, and helpers for following the log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial

@@ -5,8 +5,6 @@ it needs. An entry stays as long as logs with that version may exist, and has a 
 tests/unit/eventlog/samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

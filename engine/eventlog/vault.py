@@ -6,8 +6,6 @@ copies of the log. All keys are also in memory, so that decrypting never waits f
 Does not know: which values are secret, and when a key is erased (a reactor decides).
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import logging

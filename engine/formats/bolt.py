@@ -3,8 +3,6 @@
 Source: go.etcd.io/bbolt, internal/common (page.go, meta.go, bucket.go). Little-endian hosts only.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ The pure core never reads the time: it arrives as a field of a command. Waits an
 one.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 The pure core generates no ids: they arrive in commands.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Protocol
 

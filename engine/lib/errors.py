@@ -4,8 +4,6 @@ There are three kinds. `Rejected`: a rule refused a command before anything happ
 disk or a remote host refused during an effect. Anything else is a bug: the task fails, and the log stays consistent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -1,7 +1,5 @@
 """Finds files by a pattern. It is apart from files.py, so that workers need not load pathlib."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine.lib.files import is_directory, names_in

@@ -4,8 +4,6 @@
 decides about data uses the functions here, which raise OSError then (tests/architecture/test_deletion.py).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 
@@ -67,5 +65,5 @@ def names_in(directory: str | os.PathLike[str]) -> list[str]:
 def _file_type(path: _AnyPath, *, follow_symlinks: bool) -> int | None:
     try:
         return stat.S_IFMT(os.stat(path, follow_symlinks=follow_symlinks).st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

@@ -4,8 +4,6 @@ The API's texts are UTF-8, and dockerd passes their bytes on unchanged. Python w
 encoding. The setting is an option of the interpreter and not a variable, so no other program inherits it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -5,8 +5,6 @@ output, an escape sequence could control the terminal, and a control character f
 line. Such characters are displayed as their numbers.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import logging

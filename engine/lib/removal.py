@@ -4,8 +4,6 @@ Inside a tree it follows no symbolic link and enters no mount, because what lies
 loads nothing but the standard library, because workers import it. The functions block.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os
@@ -45,7 +43,7 @@ def remove_path(path: str | os.PathLike[str]) -> None:
         os.unlink(path)
     except FileNotFoundError:
         return
-    except (IsADirectoryError, PermissionError):  # macOS answers EPERM for a directory.
+    except IsADirectoryError, PermissionError:  # macOS answers EPERM for a directory.
         if not stat.S_ISDIR(os.lstat(path).st_mode):
             raise
         with closing_fd(os.open(parent, _PARENT_DIR)) as directory:

@@ -1,7 +1,5 @@
 """When a request to a remote store is repeated: one policy for registries and for the caches of builds."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ unless they name one. `10m ago`, `2 hours ago` and `1h30m` are before now. `last
 beginning or an end. A day without a time is its first moment, as in systemd.time(7).
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, time, timedelta, tzinfo
 
 from engine.lib.clock import SECOND_NS

@@ -4,8 +4,6 @@ SQLite maps that file into memory. With copy-on-write, a write to it needs a new
 kills the process with SIGBUS. The index is derived from the write-ahead log, so it does not need btrfs's checksums.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -6,8 +6,6 @@ may write to them. Layers of images are not measured, because the log has their 
 docs/internals/decisions/0013-sizes-on-disk.md.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Generic, TypeVar

@@ -5,8 +5,6 @@ networks, volumes and images unused. So the later requests of a dry run must tre
 has listed as gone.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import NamedTuple

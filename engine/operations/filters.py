@@ -4,8 +4,6 @@ Two forms are accepted: `{"label":["a=b"]}` and `{"label":{"a=b":true}}`, which 
 daemon/internal/filters (ExactMatch, Match, FuzzyMatch, MatchKVList, GetBoolOrDefault).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 

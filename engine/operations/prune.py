@@ -3,8 +3,6 @@
 Source: moby daemon/prune.go (getUntilFromPruneFilters, matchLabels, errPruneRunning).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ A client that is refused in a loop must neither fill the disk nor hide the refus
 a token bucket of its own; what exceeds it is counted in the client's next event. Recording never fails a request.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Iterable

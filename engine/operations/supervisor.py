@@ -4,8 +4,6 @@ The supervisor is the process that keeps containers running while the engine res
 engine. The request is only recorded here. The engine then shuts down and boots again (daemon/bootstrap.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 
 import msgspec

@@ -4,8 +4,6 @@ For a local client, the actor names the user and the program. It also helps to g
 such as the many removals of one `docker compose down`.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause

@@ -4,8 +4,6 @@ A deleter is code that chooses objects to delete, and asks this module first. Ex
 space, and the limits of undo. See docs/internals/design/disk.md.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 from collections import Counter

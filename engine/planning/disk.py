@@ -1,7 +1,5 @@
 """Decides what is deleted when the disk runs short: how much, which rotated log files, and which images. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

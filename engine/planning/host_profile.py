@@ -1,7 +1,5 @@
 """Facts about the host that an engine reads at its start, and access to those that change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

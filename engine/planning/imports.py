@@ -1,7 +1,5 @@
 """What a migration from Docker needs to know from the log."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

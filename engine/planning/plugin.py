@@ -1,7 +1,5 @@
 """What clients ask of managed plugins, and the names of plugins. Pure."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.image.reference import Reference, parse

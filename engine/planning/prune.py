@@ -1,7 +1,5 @@
 """The order of a prune of images, and what its dry run would remove. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 

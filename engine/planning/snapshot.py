@@ -1,7 +1,5 @@
 """Rules for the names of snapshots, and for the volumes and folders that can have them. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

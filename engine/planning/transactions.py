@@ -4,8 +4,6 @@ A start takes a container's intent, an address on each of its networks and its h
 releases them all. The API and the reactors pass the result to `application.execute(*commands)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 

@@ -3,8 +3,6 @@
 Pure. Source: moby daemon/volume/service, daemon/volume/local.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from engine.aggregates.values.container.config import HostConfig

@@ -1,7 +1,5 @@
 """The backups of Compose projects."""
 
-from __future__ import annotations
-
 from engine.aggregates.backup import DECIDER, BackupState
 from engine.projections.states import States
 

@@ -3,8 +3,6 @@
 Does not know: what a projection means, how the log is written, or how snapshots are stored (derived/view_store.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol, runtime_checkable
 

@@ -4,8 +4,6 @@ Builds without a reference (`POST /build`) are listed by their ids. The newest h
 as far as they fit into KEPT_BYTES.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ The lookup order is Docker's: full id, full name (with or without the leading sl
 legacy link gives the linked container an additional name, `web/db`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from engine.aggregates.container.decide import DECIDER

@@ -1,7 +1,5 @@
 """Opens and removes the SQLite files of derived data: views.db and views-events.db."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One level of the graph of names, indexes and manifests, with the reverse look-up that the log never records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import reduce
 from typing import Generic, TypeVar

@@ -3,8 +3,6 @@
 A projection of states receives the stream's new state with the event, so that it need not fold it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

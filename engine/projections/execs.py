@@ -1,7 +1,5 @@
 """Execs that `exec inspect` can still find, by id and by container."""
 
-from __future__ import annotations
-
 from engine.aggregates.container.exec import DECIDER, ExecState
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States

@@ -1,7 +1,5 @@
 """When each image was last used, and whether a pull would bring it back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -3,8 +3,6 @@
 `Images.resolve` is the only function that decides what a user's text means. See docs/internals/design/images.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import cache, reduce

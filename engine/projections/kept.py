@@ -1,7 +1,5 @@
 """The removed objects that `docker undo` knows, oldest first."""
 
-from __future__ import annotations
-
 from engine.aggregates.kept import DECIDER, KeptState, KeptStatus, fixed_networks
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.compose import scope_of

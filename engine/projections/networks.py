@@ -1,7 +1,5 @@
 """Networks for `network ls` and `network inspect`. Lookup: full id, then name, then unique prefix."""
 
-from __future__ import annotations
-
 from engine.aggregates.network.network import DECIDER, NetworkState, NetworkStatus
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States

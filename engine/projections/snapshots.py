@@ -1,7 +1,5 @@
 """Snapshots of volumes, for `docker snapshot`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot

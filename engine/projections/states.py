@@ -3,8 +3,6 @@
 Folds the streams and drops those that have ended. Subclasses override `changed` to keep indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Generic, TypeVar
 

@@ -3,8 +3,6 @@
 A key has one result for each of its runs. A result is dropped when its parts are discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec

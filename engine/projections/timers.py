@@ -1,7 +1,5 @@
 """What the last runs of `docker upgrade --all` and `docker backup --all` have left."""
 
-from __future__ import annotations
-
 from engine.aggregates.timer import DECIDER, TimerState
 from engine.projections.states import States
 

@@ -1,7 +1,5 @@
 """The upgrades of Compose projects."""
 
-from __future__ import annotations
-
 from engine.aggregates.upgrade import DECIDER, UpgradeState
 from engine.projections.states import States
 

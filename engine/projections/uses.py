@@ -1,7 +1,5 @@
 """Counts how many objects use each value, so that "does anything use this layer?" needs no search."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import TypeVar

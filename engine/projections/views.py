@@ -1,7 +1,5 @@
 """All projections of a running engine in one record."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.image.platform import Platform

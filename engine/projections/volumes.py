@@ -1,7 +1,5 @@
 """Volumes for `volume ls` and `volume inspect`."""
 
-from __future__ import annotations
-
 from engine.aggregates.volume import DECIDER, VolumeState, VolumeStatus
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States

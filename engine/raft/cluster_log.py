@@ -11,8 +11,6 @@ Does not know: elections and log entries (engine/raft), connections between mana
 | was proposed, and this manager is disconnected    | waits until its deadline; then the outcome is unknown          |
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path

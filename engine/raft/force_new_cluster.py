@@ -7,8 +7,6 @@ acknowledged ones. Does not know: how other managers are informed. The caller re
 the new history a name by which managers of the old one are refused.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

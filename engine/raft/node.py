@@ -9,8 +9,6 @@ needs the disk has one transaction and one fsync. If the disk fails, the member 
 continue without it. It tries again until there is space.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

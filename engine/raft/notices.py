@@ -4,8 +4,6 @@ After each commit the core sends every follower an `Append` without entries, whi
 carries the same news. Such a notice therefore waits a moment, and is dropped if an entry follows.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Callers that wait for a read index. One request at a time serves all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

@@ -5,8 +5,6 @@ Managers need not cut their logs at the same positions, so a file may have to be
 Does not know: when a segment is due, who has one, the manifest (snapshots.py, storage.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How a snapshot stands in the log's file. The engine writes it (storage.py), and `replay` when it cuts a backup."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 

@@ -9,8 +9,6 @@ Files have no effect until the manifest names them, so each step can be interrup
 the next attempt continues after them. Does not know: file formats (segments.py), connections.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import sqlite3

@@ -10,8 +10,6 @@ data) each. It is rebuilt from them when a follower needs an old entry. The snap
 before it are deleted, and its data is the position and the chain hash there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """The interface between a Raft node and the other members."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ It measures the files of containers and volumes. When an object can no longer be
 object's encryption key.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import suppress

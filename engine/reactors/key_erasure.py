@@ -5,8 +5,6 @@ fsync of the key store and nothing waits for it, so erasures are batched for a s
 erases the keys that were left behind. If `docker undo` can restore an object, kept_files.py erases its key later.
 """
 
-from __future__ import annotations
-
 import logging
 
 import trio

@@ -6,8 +6,6 @@ moved or dropped too. A placement is also dropped when an administrator confirms
 relative to the data root.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial

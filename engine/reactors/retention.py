@@ -1,7 +1,5 @@
 """Decides whether a removed object is kept for `docker undo`, and for how long."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -1,7 +1,5 @@
 """The configuration in force, which a reload can change while the engine runs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.aggregates.container.rules import RuleFacts

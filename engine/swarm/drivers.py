@@ -1,7 +1,5 @@
 """The drivers that a member of a swarm uses. An engine without a swarm imports this module too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

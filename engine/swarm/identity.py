@@ -3,8 +3,6 @@
 They are in the key file, which is replaced as a whole, and is encrypted with the unlock key if managers are locked.
 """
 
-from __future__ import annotations
-
 import datetime
 from functools import partial
 

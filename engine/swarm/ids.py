@@ -1,7 +1,5 @@
 """Random identifiers of a swarm and its nodes."""
 
-from __future__ import annotations
-
 from engine.aggregates.values.swarm.cluster import ID_BYTES, NodeID, SwarmID, new_id
 from engine.lib.entropy import Entropy
 

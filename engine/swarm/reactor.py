@@ -4,8 +4,6 @@ An engine without a swarm imports only this module, drivers.py, node/folder.py a
 loaded through a factory of engine/daemon/bootstrap.py, when the node is a member or is asked to become one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING

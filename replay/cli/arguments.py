@@ -1,7 +1,5 @@
 """Declares the commands of `replay`, with their common options and the examples in their help."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The command `at`: Docker's lists and objects at an earlier moment, of one host or of a whole swarm."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

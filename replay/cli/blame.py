@@ -1,7 +1,5 @@
 """The command `blame`: shows, for each field of an object, the event that set its current value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER

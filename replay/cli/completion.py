@@ -1,7 +1,5 @@
 """The command `completion`: prints a script that scripts/reference/commands.py has generated."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from importlib.resources import files

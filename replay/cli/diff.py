@@ -1,7 +1,5 @@
 """The command `diff`: what changed between two moments."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER

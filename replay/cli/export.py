@@ -1,7 +1,5 @@
 """The command `export`: the events as lines of JSON, or the log as an SQLite file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 themselves, because they must work with a damaged log.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The arguments, the logs and the output of one run of `replay`."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

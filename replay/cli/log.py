@@ -4,8 +4,6 @@ If there are several logs, such as the engine's and the swarm's, their events ar
 log always keep their recorded order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import json

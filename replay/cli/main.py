@@ -4,8 +4,6 @@ Exit codes: 0 success (for `verify`: the log is intact), 1 negative result (no s
 arguments or an unreadable log.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

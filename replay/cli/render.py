@@ -1,7 +1,5 @@
 """Prints answers for users, with rich. `--json` does not use this module."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Sequence
@@ -93,7 +91,7 @@ def table(out: Console, content: Table) -> None:
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     if sum(widths) + COLUMN_GAP * (len(widths) - 1) <= out.width:
         gap = " " * COLUMN_GAP
-        lines = [gap.join(map(set_cell_size, row, widths)).rstrip() for row in cells]
+        lines = [gap.join(map(set_cell_size, row, widths, strict=False)).rstrip() for row in cells]
         out.print(Text(lines[0], style="bold"))
         out.file.writelines(f"{line}\n" for line in lines[1:])
         return

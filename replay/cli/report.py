@@ -1,7 +1,5 @@
 """The commands `report` and `serve`: the history as an HTML page."""
 
-from __future__ import annotations
-
 import contextlib
 import platform
 import ssl

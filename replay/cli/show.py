@@ -1,7 +1,5 @@
 """The command `show`: an object and its events."""
 
-from __future__ import annotations
-
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from replay.cli import render
 from replay.cli.arguments import Commands

@@ -1,7 +1,5 @@
 """The command `sql`: one query on the tables of docs/reference/auditing.md."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 

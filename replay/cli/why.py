@@ -3,8 +3,6 @@
 The sentences are written in `replay.explain`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from argparse import SUPPRESS, Namespace

@@ -5,8 +5,6 @@ layer or blob while something refers to it: an image, a container, a lease (a te
 removed image that `docker undo` can restore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence, Set
 
 from engine.aggregates.decider import Event, Recorded

@@ -1,7 +1,5 @@
 """Tells `replay why` what the engine has deleted automatically because the disk was running out of space."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The results of `replay why`: the explanation of one object, and the failures in a log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Answers `replay why` for images, networks and volumes: who created or removed them, and which containers use them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, pairwise
 

@@ -4,8 +4,6 @@ A step comes from the cache if its cache key matches that of an earlier step. Th
 its inputs, so this module compares those with earlier builds to find what changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Explains refused requests: a `docker run` that made no container, and what authorization denied."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Answers `replay why VOLUME@NAME`: who took the snapshot, which containers were paused, and what happened later."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from engine.aggregates import snapshot

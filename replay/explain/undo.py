@@ -1,7 +1,5 @@
 """Says whether a removed object can be restored, and until when."""
 
-from __future__ import annotations
-
 import shlex
 
 from engine.aggregates.catalog import KEPT

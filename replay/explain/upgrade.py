@@ -3,8 +3,6 @@
 It also writes the line of `replay why CONTAINER` about the last rollback that affected the container.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`replay blame`: finds the event that set each field of an object. Only that object's events are replayed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`replay diff A B`: the changes of all objects between two moments. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ An object's events are those of its own stream and those that contain its id: it
 that ran in it.
 """
 
-from __future__ import annotations
-
 import fnmatch  # noqa: TID251 - the user's own pattern, on the names of events
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Finds the log if `--log` is not given. The running engine is asked first, then its configuration is read."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -93,14 +91,14 @@ def _data_root_of(host: str, timeout_s: float = TIMEOUT_S) -> Path | None:
         return None
     try:
         return _root(json.loads(request_engine(host.removeprefix("unix://"), "/info", timeout_s)), "DockerRootDir")
-    except (OSError, ValueError, RecursionError, http.client.HTTPException):
+    except OSError, ValueError, RecursionError, http.client.HTTPException:
         return None
 
 
 def _configured(file: Path) -> Path | None:
     try:
         return _root(json.loads(file.read_text("utf-8")), "data-root")
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Reads from a container's labels which Kubernetes pod, Nomad allocation, stack or Compose project it belongs to."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 

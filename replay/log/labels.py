@@ -3,8 +3,6 @@
 Use it for a few events of a long log. To print a whole log, a StateAt is quicker, because it reads each event once.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from engine.aggregates.image.image import ImageTagged

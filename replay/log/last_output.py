@@ -4,8 +4,6 @@ It reads the formats `json-file` and `local`. The result is empty if there is no
 removed container, another log driver), or if it may not be read.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,7 +77,7 @@ def _json_lines(data: bytes) -> Iterator[Line]:
     for line in data.splitlines():
         try:
             yield msgspec.json.decode(line, type=Line)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             continue  # the first line is usually incomplete
 
 

@@ -1,7 +1,5 @@
 """Finds out whether a log still grows. A copy, or the log of a stopped engine, says nothing about the present."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

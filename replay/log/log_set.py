@@ -3,8 +3,6 @@
 Events of several logs are ordered by time. Positions of different logs are never compared.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterator, Sequence

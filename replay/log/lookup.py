@@ -5,8 +5,6 @@ name, the current owner is selected, or else the most recent one. A Compose proj
 over an image with the same name. To select that image, add its tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.container.events import ContainerCreated

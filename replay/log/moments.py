@@ -4,8 +4,6 @@
 Everything else is a time (engine/lib/times.py).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.lib.clock import Clock

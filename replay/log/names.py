@@ -1,7 +1,5 @@
 """Looks up the name of one object, or the owner of one name, without reading the whole log."""
 
-from __future__ import annotations
-
 from engine.aggregates.container.events import ContainerCreated, ContainerRenamed
 from engine.aggregates.image.name import ImageNameSet
 from engine.aggregates.network.network import NetworkCreateRequested

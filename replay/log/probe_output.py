@@ -3,8 +3,6 @@
 This is the only encrypted value that `replay` ever shows, and only in explanations: not in exports or reports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterable
@@ -37,7 +35,7 @@ def _decrypted(recorded: Recorded, key: bytes) -> Recorded:
         return recorded
     try:
         result = event.last.opened(lambda value: decrypt(key, value))
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return recorded
     return replace(recorded, event=replace(event, last=result))
 

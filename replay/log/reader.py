@@ -4,8 +4,6 @@ The log of a running engine is read with its write-ahead log. A file whose write
 as immutable. A copied pair of file and write-ahead log is read from a private copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

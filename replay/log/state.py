@@ -1,7 +1,5 @@
 """Rebuilds the state of all objects at a position in the log, by replaying the events with the engine's own code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds single objects in a swarm's log and rebuilds their state, without reading the whole log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TypeVar
 

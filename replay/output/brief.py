@@ -1,7 +1,5 @@
 """The short form of `replay log`: what people did and what became of it, without the engine's bookkeeping."""
 
-from __future__ import annotations
-
 from engine.aggregates import volume
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x

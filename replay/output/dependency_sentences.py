@@ -1,7 +1,5 @@
 """Describes the dependencies of a container, and the events about them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from engine.aggregates.container import events as c

@@ -3,8 +3,6 @@
 An event without its own sentence is described by its stored name and its fields, so that every event appears.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterable
 

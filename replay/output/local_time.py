@@ -1,7 +1,5 @@
 """Formats times in the user's time zone. The date is left out for today, and the year for this year."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, tzinfo
 
 from engine.lib.clock import SECOND_NS

@@ -1,7 +1,5 @@
 """Gives short names to whoever caused an event: `carol (as root)`, `the container watchtower`, `the engine`."""
 
-from __future__ import annotations
-
 from engine.aggregates.values.actor import Actor, ActorKind, parse_actor
 from engine.lib.gocompat import regexp
 

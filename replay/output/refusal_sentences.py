@@ -1,7 +1,5 @@
 """Describes a refused request: what was attempted, and why it failed."""
 
-from __future__ import annotations
-
 from engine.aggregates.system.refusal import CREATE_CONTAINER, DENIED, PULL_IMAGE, Refusal
 from engine.lib.gocompat import regexp
 from replay.output.to_plain import with_short_ids

@@ -1,7 +1,5 @@
 """Sentences for the events of a swarm. They name nodes by id; `with_node_names` makes those readable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from engine.aggregates.decider import Event

@@ -1,7 +1,5 @@
 """`replay at ... nodes|services|tasks|secrets|configs`: the lists of a swarm at an earlier moment. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial

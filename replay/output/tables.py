@@ -1,7 +1,5 @@
 """`replay at ... ps|images|networks|volumes`: Docker's lists at an earlier moment. Pure: rows of text."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.container.lifecycle import Status

@@ -1,7 +1,5 @@
 """Converts states and events to plain values for JSON, and times to text. Encrypted values become `<sealed>`."""
 
-from __future__ import annotations
-
 import base64
 import enum
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Builds the cards of the HTML report. Each existing container has one, with its group, state and ports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Literal

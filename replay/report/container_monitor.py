@@ -4,8 +4,6 @@ It reads the data through the engine's API. With `--control`, it also sends the 
 samples are kept in memory.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading

@@ -4,8 +4,6 @@ Only names and sizes go to the browser, because the engine's answer also has vol
 passwords.
 """
 
-from __future__ import annotations
-
 import heapq
 import shutil
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Prepares the output of containers for the page."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from datetime import datetime
@@ -45,7 +43,7 @@ def parse_logs(body: bytes, *, tty: bool) -> Iterator[OutputLine]:
             timestamp, _, text = line.partition(" ")
             try:
                 time_ms = datetime.fromisoformat(timestamp).timestamp() * 1000
-            except (ValueError, OverflowError):  # a logging plugin may return several lines as one message
+            except ValueError, OverflowError:  # a logging plugin may return several lines as one message
                 time_ms = 0
                 text = line
             yield OutputLine(time_ms, displayed(text), stream == _STDERR)

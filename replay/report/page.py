@@ -3,8 +3,6 @@
 The page loads nothing from other hosts, and its content security policy enforces that.
 """
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 import msgspec

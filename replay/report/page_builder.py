@@ -4,8 +4,6 @@ With several logs, the page numbers their events itself, in the order of time. E
 numbers, so a browser never has to insert one. The rows of a node's own log are grouped under that node.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Mapping, Sequence

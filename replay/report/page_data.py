@@ -4,8 +4,6 @@ The events of an exec are shown in its container's row. Refused requests share o
 not in `LANES`, such as builds and name reservations, have no row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

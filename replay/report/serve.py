@@ -5,8 +5,6 @@ and with requests that other sites trigger. After the password, `/` is the page,
 events after that position. The log is opened anew for each request, because the engine may be restarted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import io

@@ -1,7 +1,5 @@
 """Writes the event log as SQL tables, with sqlite-utils: to a file, or to a temporary database for one query."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

@@ -4,8 +4,6 @@ No encryption key is read, so encrypted values stay masked. If retention has rem
 object gets no row, but its remaining events are in the table `events`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime

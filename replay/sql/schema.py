@@ -3,8 +3,6 @@
 Times are UTC in SQLite's format. Lists and dictionaries are stored as JSON.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -5,8 +5,6 @@ meantime. SQLite's own copy is consistent, because it reads the file in one tran
 files (segments), which never change and are copied next. Images, volumes and layers are not part of the log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -6,8 +6,6 @@ Folding the events again proves that its content is right. The comparison runs o
 Derived data that another version of the code wrote is not compared, because this version would not use it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path

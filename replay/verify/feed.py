@@ -4,8 +4,6 @@ Retention deletes old events from the log, but the file keeps their messages, an
 those events. So the messages after the first gap in the log cannot be recreated, and are not compared.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ which of the two was changed. An event that matches the leaf of another position
 (pages, indexes) are also checked. If SQLite reports a malformed file, rows are read one by one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence

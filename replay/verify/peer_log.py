@@ -3,8 +3,6 @@
 Both logs are compared up to the last entry that both managers know to be committed. Later entries may be replaced.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

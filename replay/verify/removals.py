@@ -6,8 +6,6 @@ them. What tells retention from tampering is the event that the engine appends f
 the head was signed. A later one could be forged, like everything after that head, so it is reported without a verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
@@ -39,7 +37,7 @@ def read(rows: Iterable[Row]) -> tuple[Record, ...]:
         try:
             event = RECORD_CODEC.decode(topic, state)[2]
             first = int(stream.partition(":")[2])
-        except (LogError, ValueError):
+        except LogError, ValueError:
             continue
         if isinstance(event, SegmentRecorded):
             parsed.append(Record(position=position, first=first, event=event))

@@ -5,8 +5,6 @@ are in archived segments. It lists no Raft members, so a manager that starts wit
 `--force-new-cluster` is run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from itertools import islice

@@ -5,8 +5,6 @@ hash before each one. An unreadable block is reported with its positions, and th
 the next block.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from functools import partial

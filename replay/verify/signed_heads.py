@@ -6,8 +6,6 @@ compares the log with it. The format is:
     ishmael-head:1:POSITION:SEAL:TIME_NS:PUBLIC_KEY:SIGNATURE        numbers decimal, the rest hexadecimal
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

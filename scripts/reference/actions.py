@@ -1,7 +1,5 @@
 """Generates docs/reference/actions.md, and a table in access.md beside it: `python -m scripts.reference.actions`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

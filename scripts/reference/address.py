@@ -3,8 +3,6 @@
 The address is that of the documentation's site, which also has the apt repository. It is set in pyproject.toml.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

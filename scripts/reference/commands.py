@@ -3,8 +3,6 @@
 The Markdown pages, the man pages and the completions are all generated from the parsers of the commands.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -3,8 +3,6 @@
 Owns: the page. A test fails if the page in the tree is outdated.
 """
 
-from __future__ import annotations
-
 import sys
 
 from engine.config.daemon import DaemonConfig

@@ -1,7 +1,5 @@
 """Generates the tables of docs/reference/differences.md: `python -m scripts.reference.differences`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.twin.differences import difference_list

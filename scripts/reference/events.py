@@ -5,8 +5,6 @@ Run `python -m scripts.reference.events`; with `--check` it only compares.
 Owns: the pages. A test fails if a page in the tree is outdated.
 """
 
-from __future__ import annotations
-
 import enum
 import inspect
 import re

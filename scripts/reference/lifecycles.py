@@ -4,8 +4,6 @@ Owns: docs/reference/lifecycles.md, and the generated part of docs/internals/des
 Both are generated from the tables that `evolve` uses, so they always match the code.
 """
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Hooks for MkDocs."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import MutableMapping

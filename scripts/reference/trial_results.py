@@ -3,8 +3,6 @@
 `make trial` records its result here, and `make docs` writes the table again. Uses only the standard library.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import subprocess

@@ -3,8 +3,6 @@
 Includes imports at the top of a module (also in classes, `if`, `try`). Excludes `if TYPE_CHECKING` and functions.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping
 from functools import cache

@@ -3,8 +3,6 @@
 If a test here fails after an upgrade, read the library's change before raising its bound in pyproject.toml.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

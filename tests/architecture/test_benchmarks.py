@@ -1,7 +1,5 @@
 """The suite does not run the benchmarks. It checks that they can be imported, and that the pages show their results."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 from pathlib import Path

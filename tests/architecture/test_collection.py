@@ -1,7 +1,5 @@
 """`make test-all` runs every file of tests, and each stands alone."""
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatch
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Man pages and completions match the commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Code that decides about data does not take a failed disk or a denied access for "nothing there".
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Errors are told apart by their type or kind, so that a message can be reworded without changing what happens."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """The repository holds nothing that a reviewer cannot read: no compiled programs, and few large or executable files."""
 
-from __future__ import annotations
-
 import stat
 import subprocess
 from fnmatch import fnmatch

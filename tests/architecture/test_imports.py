@@ -1,7 +1,5 @@
 """The import rules (architecture.md), checked with the contracts and with the sources."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import subprocess

@@ -1,8 +1,6 @@
 """The tables of life cycles are complete, every row has an owner, every status can be reached, and the diagrams are
 current."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Entries of /dev, /proc and /sys can vanish while they are listed, so one module lists them."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """Long-lived processes do not import what they do not use, because every module costs memory and start-up time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import metadata

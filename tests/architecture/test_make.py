@@ -1,7 +1,5 @@
 """The targets of make, the trials, and the report of skips."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

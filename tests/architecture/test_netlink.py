@@ -1,7 +1,5 @@
 """Netlink messages are pyroute2's: the engine has no encoder of its own."""
 
-from __future__ import annotations
-
 import ast
 
 from tests.architecture.imports import ROOT

@@ -1,7 +1,5 @@
 """Processes are started by the sandbox's launcher, or for a reason that is written down here."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

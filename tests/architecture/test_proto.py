@@ -1,7 +1,5 @@
 """The generated protobuf modules are those of the .proto files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from scripts.generate_proto import PROTO, ROOT, generate

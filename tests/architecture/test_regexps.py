@@ -1,7 +1,5 @@
 """Every regular expression in the sources is valid for RE2, also those that are compiled only when they are used."""
 
-from __future__ import annotations
-
 import ast
 
 from engine.lib.gocompat import regexp

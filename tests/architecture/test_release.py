@@ -1,7 +1,5 @@
 """The version, the changelog and the fixtures for upgrades agree (docs/internals/releasing.md)."""
 
-from __future__ import annotations
-
 import json
 import re
 from importlib import metadata

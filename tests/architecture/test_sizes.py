@@ -1,7 +1,5 @@
 """Size limits for modules, classes and functions."""
 
-from __future__ import annotations
-
 import ast
 from collections import Counter
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """A `Task` declares the types of a function that the engine does not import. mypy checks the calls against that
 declaration, and these tests check the declaration against the function."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any, get_origin, get_type_hints
 

@@ -1,7 +1,5 @@
 """The suite does not depend on the Docker that the machine has installed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The budget of a trial, and the table of results."""
 
-from __future__ import annotations
-
 import math
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """A blob and a DiffID become a pair in one module."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

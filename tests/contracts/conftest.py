@@ -1,7 +1,5 @@
 """The Linux network driver in separate namespaces: an empty one, and a small network with an outside host."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 import pytest

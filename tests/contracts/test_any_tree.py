@@ -1,7 +1,5 @@
 """Any tree that a process without privileges can make survives snapshot, restore, export and import."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -1,7 +1,5 @@
 """Trees of builds: what steps write, edit, read and leave."""
 
-from __future__ import annotations
-
 import gzip
 import lzma
 import os

@@ -1,7 +1,5 @@
 """Trees of builds, as the solver uses them: the common contract of the real and the simulated driver."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path

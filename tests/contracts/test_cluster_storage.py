@@ -1,7 +1,5 @@
 """The port `ClusterStorage`, simulated and with a CSI plugin; and what a faulty plugin can do to its caller."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import AsyncIterator

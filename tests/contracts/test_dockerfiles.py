@@ -1,7 +1,5 @@
 """The frontend gives the same results in the sandbox as in the test's own process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

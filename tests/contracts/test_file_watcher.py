@@ -1,7 +1,5 @@
 """The real and the simulated FileWatcher, and the ways in which Linux hosts change a file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from random import Random

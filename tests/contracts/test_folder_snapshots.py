@@ -1,7 +1,5 @@
 """Snapshots of bind folders: what both drivers promise, and what the Linux driver does to the host's files."""
 
-from __future__ import annotations
-
 import errno
 import json
 import mmap

@@ -1,7 +1,5 @@
 """A log driver needs one file and one line in a table: this module adds one and tests it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The port `PeerNetwork`: the same expectations of TLS over TCP and of the simulated network."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

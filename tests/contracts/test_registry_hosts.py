@@ -1,7 +1,5 @@
 """How the token server and the storage host of a registry are trusted, and what they are told."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

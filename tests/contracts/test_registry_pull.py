@@ -1,7 +1,5 @@
 """The contract of Registry, with a real registry on loopback; for pushing also with the simulated one."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Iterator
 from functools import partial

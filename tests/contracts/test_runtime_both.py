@@ -3,8 +3,6 @@
 test_runtime_lifecycle.py tests features of the kernel (output, limits, confinement).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

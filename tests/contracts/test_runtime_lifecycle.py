@@ -3,8 +3,6 @@
 test_runtime_both.py has the contract that the simulated driver fulfils as well.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from functools import partial

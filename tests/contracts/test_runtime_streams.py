@@ -1,7 +1,5 @@
 """The Streams port: attaching before and after the start, frames, input and its end, detaching, slow readers, logs."""
 
-from __future__ import annotations
-
 import os
 import signal
 

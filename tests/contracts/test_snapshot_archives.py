@@ -1,7 +1,5 @@
 """Fuzzes the import of snapshots through its worker, where the values of an archive reach system calls."""
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files of snapshots: what both drivers promise, and what the Linux driver keeps of a tree."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import mmap

@@ -1,7 +1,5 @@
 """The contract of ImageArchives: load, import, save."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -4,8 +4,6 @@ the simulated drivers.
 test_storage_*.py and test_volume_local.py test the contents of files.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The contract of Files and of a container's changes: stopped containers, running ones, volumes, misleading links."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The contract of BlobStore, LayerStore and RootFilesystems, with both storage drivers."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

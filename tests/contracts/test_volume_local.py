@@ -1,7 +1,5 @@
 """The contract of Volumes, with the local driver."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -3,8 +3,6 @@
 The results are kept, and a later run continues with them. The exit status is 0 if no case differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import re

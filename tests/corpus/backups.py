@@ -5,8 +5,6 @@ the same image, and the same files in all its mounts. Only system paths, and wha
 missing, if the backup has said so. A refusal must name a path, and its advice is followed once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Rewrites the targets of a bake file, so that they build tamed Dockerfiles and only load their images."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds Compose files, Dockerfiles, bake files and `docker run` lines in a folder with repositories."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import re
@@ -91,7 +89,7 @@ def parse_compose(text: str) -> dict[str, Any] | None:
     """Return the document with those services that can run, or None if it has none."""
     try:
         document = yaml.load(text, _Loader)
-    except (yaml.YAMLError, ValueError):
+    except yaml.YAMLError, ValueError:
         return None
     if not isinstance(document, dict) or not isinstance(document.get("services"), dict) or _is_huge(document):
         return None

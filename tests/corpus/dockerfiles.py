@@ -1,7 +1,5 @@
 """Puts a Dockerfile on the stand-in, and gives it a context with what it copies."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

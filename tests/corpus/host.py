@@ -5,8 +5,6 @@ sees the machine's /usr and the folders that it is given, all read-only, and onl
 A program with all capabilities could undo that, so only stand-ins get them (taming.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """What a user can see of running containers, with names in place of ids and automatic addresses."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json
@@ -109,7 +107,7 @@ def _published(container: Container) -> dict[str, str]:
                 try:
                     connection.request("GET", "/")
                     answers[f"{port} at {address}"] = str(connection.getresponse().status)
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     answers[f"{port} at {address}"] = "no answer"
     return answers
 

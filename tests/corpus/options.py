@@ -1,7 +1,5 @@
 """Counts the options of cases by the kind of their values, and selects cases that cover them."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import re

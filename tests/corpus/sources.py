@@ -4,8 +4,6 @@ The lists of paths repeat docs/reference/upgrades.md on purpose. A judge that as
 would agree with each of its mistakes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field

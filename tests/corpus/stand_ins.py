@@ -1,7 +1,5 @@
 """The images that take the place of all others. Their programs only answer on ports, and take notes."""
 
-from __future__ import annotations
-
 import io
 import re
 import tarfile

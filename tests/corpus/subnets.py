@@ -1,7 +1,5 @@
 """Says why the two daemons may have given a case different subnets, in words that a pattern can name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from ipaddress import ip_network

@@ -3,8 +3,6 @@
 Only stand-ins run. No file that a container gets has content from the case, because it could cover a stand-in.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

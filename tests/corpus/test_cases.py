@@ -1,7 +1,5 @@
 """The trial finds, counts, selects and tames cases. None of these tests starts a daemon."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

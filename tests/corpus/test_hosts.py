@@ -1,7 +1,5 @@
 """The isolated host protects the machine, and a file of our own runs through the whole trial."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The patterns that only this trial meets accept what their rows say, and no more."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.corpus.cases import Case, Kind

@@ -1,7 +1,5 @@
 """The judge of rollbacks and restores accepts a loss only if it is allowed and was reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs cases on dockerd and on the engine, each on its own isolated host, and judges the outcomes."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import enum

@@ -6,8 +6,6 @@ earlier files, unless it is a system path or a label leaves it out, and the resu
 kept. A refusal must name a path, and its advice is followed once.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import enum

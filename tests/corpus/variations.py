@@ -3,8 +3,6 @@
 A variation adds mounts to one service, below or beside the file's own, and prepares the host for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

@@ -1,7 +1,5 @@
 """Runs on an isolated host: starts a daemon, reads one case from each line of its input, and prints the outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

@@ -1,7 +1,5 @@
 """Runs pytest with the given arguments in a traced copy of the checkout, and prints the coverage by package."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

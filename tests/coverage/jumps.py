@@ -4,8 +4,6 @@ Each source file has a table with one byte for each possible jump. The row is th
 of a function. The column is the next line; in the right half it is the first line of the function that returns.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import marshal
@@ -42,10 +40,8 @@ class Jumps:
         statement = f"; __import__('sys').gettrace() or exec({program!r}, {{}})"
         source = module.read_text()
         body = ast.parse(source).body
-        futures = [node for node in body if isinstance(node, ast.ImportFrom) and node.module == "__future__"]
         lines = source.splitlines() or ["pass"]
-        header = [*body[:1], *futures]  # The docstring and these imports must stay first.
-        lines[header[-1].end_lineno - 1 if header else 0] += statement
+        lines[body[0].end_lineno - 1 if body else 0] += statement  # The docstring must stay first.
         module.write_text("\n".join(lines) + "\n")
 
     def arcs(self) -> dict[Path, list[Arc]]:

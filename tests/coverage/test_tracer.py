@@ -1,7 +1,5 @@
 """The tracer of the trial `coverage` agrees with coverage.py's own, and loses nothing when a process is killed."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

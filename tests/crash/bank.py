@@ -1,7 +1,5 @@
 """A Compose project with Debian's PostgreSQL under pgbench, on an engine with a file system of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

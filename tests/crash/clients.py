@@ -4,8 +4,6 @@ Each client is a thread with its own objects, so their expected state depends on
 change must exist after a crash. A change that the crash interrupted may exist or not (`None`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -4,8 +4,6 @@ This follows docs/guides/deploy-from-ci.md. No acknowledged order may be lost, w
 or the engine. Arguments are options of the engine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools
@@ -77,7 +75,7 @@ def _order(number: int) -> bool:
         try:
             connection.request("GET", f"/cgi-bin/order?{number}")
             return connection.getresponse().read() == b"thanks"
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
 

@@ -1,7 +1,5 @@
 """Each node of a swarm is drained, rebooted and reactivated, and no request is lost: the trial `applications`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -5,8 +5,6 @@
 `python -m tests.crash.recovery [ext4] [xfs] [btrfs] [rootless]` runs on some of the hosts only.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -5,8 +5,6 @@ No request may fail during the updates, every acknowledged order must be in the 
 exactly the tasks that were asked for, and removing the stack must leave nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A stack of many services is updated at once with `start-first`, and loses no request: the trial `applications`."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 import time

@@ -3,8 +3,6 @@
 `ISHMAEL_SAMPLES=100 pytest tests/crash/test_damage.py` tries more seeds; a failure prints its seed.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

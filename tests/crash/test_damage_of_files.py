@@ -4,8 +4,6 @@ containers) are truncated or corrupted. The engine starts twice, responds to rea
 `ISHMAEL_SAMPLES=20` tries this many seeds of each kind; a failure prints its seed.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

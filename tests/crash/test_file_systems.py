@@ -1,7 +1,5 @@
 """One round trip of a volume's data on each supported file system of the data root (docs/reference/supported.md)."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -4,8 +4,6 @@
 it. Only the choices are repeated, not their timing: a crash happens at another instruction each time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

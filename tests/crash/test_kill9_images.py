@@ -4,8 +4,6 @@ changes exist, and an interrupted pull continues from its existing content.
 `ISHMAEL_SAMPLES` is the number of kills, `ISHMAEL_SEED` repeats a run's choices.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -5,8 +5,6 @@ is left over, allocated twice, or missing.
 repeats a run's choices.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import random

@@ -1,7 +1,5 @@
 """One operation at a time, interrupted after an increasing number of milliseconds: it has either happened or not."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import threading

@@ -8,8 +8,6 @@ and the operation can be repeated. A repeated build succeeds, and runs none of i
 `make trial NAME=crash PART=matrix` tries all of them. Otherwise a sample is drawn with `ISHMAEL_SEED`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import http.client

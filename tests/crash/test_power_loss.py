@@ -1,7 +1,5 @@
 """The power fails several times: everything that a client was told exists afterwards."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

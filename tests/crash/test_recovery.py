@@ -1,8 +1,6 @@
 """Recovery at the start: running containers, exits during the engine's absence, a dead supervisor, deleted
 projections."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

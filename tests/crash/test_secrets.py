@@ -1,8 +1,6 @@
 """Secrets are never stored or shown unencrypted: not in any file of the engine, in a process title, or in the debug
 log."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

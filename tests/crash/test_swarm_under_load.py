@@ -1,7 +1,5 @@
 """Managers are killed and disconnected while clients write: no manager loses an acknowledged write."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client
@@ -69,7 +67,7 @@ class Writers:
             name, count = f"{self._prefix}-{number}-{count}", count + 1
             try:
                 status, _ = engine.request("POST", "/configs/create", {"Name": name, "Data": "eA=="})
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self._ended.wait(0.1)  # its engine is dead
                 continue
             if status == 201:

@@ -1,7 +1,5 @@
 """A process that crashes in C code leaves its Python stack in a log."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ The Compose file is an ordinary one. Only the engine has a setting, `--on-unheal
 tests/e2e/daemon/test_startup.py makes the same trial with busybox.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -145,7 +143,7 @@ class Shop:
 def _is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

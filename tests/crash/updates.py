@@ -5,8 +5,6 @@
 Most of them are bad, and the engine is killed during some. Then the project moves through restic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import shutil

@@ -4,8 +4,6 @@ A workload writes numbered lines to both outputs and ends with a known code. Los
 detected. A log may contain several runs; each starts again at 1.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

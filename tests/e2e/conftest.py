@@ -1,8 +1,6 @@
 """One engine per module, cleaned after each test. If the engine logged an exception, the test fails, whatever the
 client saw."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

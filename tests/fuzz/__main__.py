@@ -1,7 +1,5 @@
 """`python -m tests.fuzz TARGET [OPTION OF LIBFUZZER]...` fuzzes one target with atheris. See tests/README.md."""
 
-from __future__ import annotations
-
 import sys
 import zlib
 from pathlib import Path

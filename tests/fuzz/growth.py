@@ -4,8 +4,6 @@ The fuzzer's inputs are too small to show quadratic cost. So a part of an input 
 sizes, and the costs of these are compared. Time is CPU time, so a busy machine changes little.
 """
 
-from __future__ import annotations
-
 import random
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """The fuzz targets. Each gives bytes to one reader of foreign input, and allows only the errors that it documents."""
 
-from __future__ import annotations
-
 import io
 import struct
 import tempfile

@@ -1,7 +1,5 @@
 """Replays the fuzzers' corpus, which has their starting points and the inputs with which they found faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fuzz.growth import check_growth

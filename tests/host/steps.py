@@ -1,7 +1,5 @@
 """What the tests on a host with systemd share."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

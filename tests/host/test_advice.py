@@ -1,7 +1,5 @@
 """What messages and guides tell people to do, followed literally on a host with real programs and their data."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

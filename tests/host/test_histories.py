@@ -1,7 +1,5 @@
 """Hosts whose Docker has a past go through an interrupted `ishmaeld migrate`. twin/migration.py judges the result."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """A host moves from Docker to Ishmael, and back."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

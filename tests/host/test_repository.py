@@ -1,7 +1,5 @@
 """The engine is installed from the apt repository by the guide's lines, and `apt upgrade` brings the next version."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The engine as a service of a real systemd, on a host whose Docker was removed."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The package's two timers protect a host with ten projects of root and two users, set up by the guides' commands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Hosts with several disks, a volume plugin and flags in a unit's environment. twin/migration.py judges the result."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

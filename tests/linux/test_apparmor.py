@@ -1,8 +1,6 @@
 """What the engine gives to AppArmor's parser. tests/e2e/security/test_security_options.py tries it where the kernel has
 AppArmor."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

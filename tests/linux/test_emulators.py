@@ -1,7 +1,5 @@
 """The platforms for which the host has emulators."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine.drivers.linux.diagnostics.facts import emulated_in

@@ -1,7 +1,5 @@
 """git repositories as sources of builds: hostile ones, and simple servers."""
 
-from __future__ import annotations
-
 import http.server
 import os
 import socket

@@ -1,7 +1,5 @@
 """Facts about the host, read from a test's own /proc."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

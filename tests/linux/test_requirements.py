@@ -1,7 +1,5 @@
 """A missing requirement of the host is reported in one line, with a solution."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

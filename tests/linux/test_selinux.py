@@ -1,7 +1,5 @@
 """The policy's labels, and labels of files. `make trial NAME=guest PART=package` tries them with SELinux enforcing."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

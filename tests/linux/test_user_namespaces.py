@@ -1,7 +1,5 @@
 """The users of containers: reading subordinate ids, and creating a namespace with them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Calls on a file system that does not answer fail in time, cost one thread, and delay no other path."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

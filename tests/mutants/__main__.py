@@ -1,7 +1,5 @@
 """Tests a sample of mutants, prints those that no test catches, and fails if they are too many."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

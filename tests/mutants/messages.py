@@ -1,7 +1,5 @@
 """Recognises the mutants that only change the words of a message. A test for each would merely repeat its text."""
 
-from __future__ import annotations
-
 import re
 
 import libcst

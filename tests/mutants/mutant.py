@@ -1,7 +1,5 @@
 """One small change to a function."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 

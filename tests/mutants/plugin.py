@@ -1,7 +1,5 @@
 """A plugin of pytest that records the CPU time and the result of each test, and makes properties repeatable."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 

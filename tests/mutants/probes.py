@@ -3,8 +3,6 @@
 Unlike tracing, this does not slow the tests down, and it also works in the processes that they start.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Runs tests against mutants, in a copy of the checkout."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import multiprocessing.connection

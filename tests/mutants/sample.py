@@ -4,8 +4,6 @@
 every import and every call slow, although only a sample is wanted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections import Counter

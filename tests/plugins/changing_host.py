@@ -3,8 +3,6 @@
 With `pytest -p tests.plugins.changing_host`, that goes on during the whole session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

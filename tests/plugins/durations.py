@@ -4,8 +4,6 @@ The file has a line for each test: wall seconds, CPU seconds and the test's id, 
 include the fixtures that it sets up or tears down. CPU time includes all processes below pytest, such as engines.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

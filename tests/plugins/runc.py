@@ -4,8 +4,6 @@ Such a test usually fails with the engine's own refusal, which names the feature
 message, it needs the mark `native_runtime`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 

@@ -4,8 +4,6 @@ These are the tests that docs/reliability.md names, each with its first paramete
 and the tests with the mark `core`. The mark `slow` takes a test out of the last two groups.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 With `--strict-skips`, a skip fails the run unless tests/expected_skips.txt lists its reason.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Generator
@@ -37,7 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     """Restore the reason of a skip inside a nursery, which pytest-trio replaces with a skip that has none."""
     try:
         yield
@@ -86,7 +84,7 @@ class Skips:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> Generator[None, None, None]:
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> Generator[None]:
         yield  # The other summaries come first.
         if self._tests_by_reason:
             terminalreporter.section("skipped")

@@ -1,7 +1,5 @@
 """The engine, or dockerd, as the service of a host: with its default paths, and with a registry beside it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ A host has its own processes, cgroups, /run, /etc, /var/lib and /var/log, so its
 They cannot change the settings of the machine's kernel, and they all end with the host's first process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

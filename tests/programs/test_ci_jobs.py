@@ -1,7 +1,5 @@
 """docs/guides/sandboxes.md, and many jobs by its script. Debian's dockerd stands in for docker:dind."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -1,7 +1,5 @@
 """deploy/dind, as a privileged container of a real engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

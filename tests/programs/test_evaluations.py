@@ -3,8 +3,6 @@
 `make trial NAME=programs PART=evaluations` installs them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 `make trial NAME=programs PART=kubernetes` runs it (docs/guides/kubernetes.md).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -3,8 +3,6 @@
 `make trial NAME=programs PART=nomad` runs it (docs/guides/nomad.md).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -4,8 +4,6 @@ The trial `programs` installs them from conda-forge, and runs these tests in a P
 daemon.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

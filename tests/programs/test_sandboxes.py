@@ -1,7 +1,5 @@
 """Real engines and systemd inside containers with `--privileged` and `userns=auto`."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

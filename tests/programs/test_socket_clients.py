@@ -3,8 +3,6 @@
 `make trial NAME=programs PART=sockets` installs them from conda-forge.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

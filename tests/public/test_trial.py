@@ -1,7 +1,5 @@
 """The trial `public`, with local images behind a gateway."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The engine has its own network namespace, which slirp4netns connects to the mach
 and interfaces stay as they are.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

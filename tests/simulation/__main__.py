@@ -4,8 +4,6 @@ many.
 Exit status 1 if anything was wrong. The failed seeds are printed; each can be repeated exactly.
 """
 
-from __future__ import annotations
-
 import argparse
 import concurrent.futures
 import gc

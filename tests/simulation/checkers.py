@@ -5,8 +5,6 @@ invented, no restart is too early. `settled` compares the machine with the log w
 sentences about violations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping

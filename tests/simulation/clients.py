@@ -3,8 +3,6 @@
 Owns: the set of requests. Checks only that no response reports a bug, whatever happens at the same time.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

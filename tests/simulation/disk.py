@@ -5,8 +5,6 @@ exists, and of the rest any sector may exist. Unsynced files (projections) may b
 know: engines and their restarts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The answers of `replay why` about a simulated engine."""
 
-from __future__ import annotations
-
 from replay.explain.container.facts import why
 from replay.explain.failures.host import failures, suspects
 from replay.explain.upgrade import why_project

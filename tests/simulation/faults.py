@@ -4,8 +4,6 @@ Owns the gate of one engine process: when it is closed, the engine is dead, and 
 effect. Does not know: what the calls do.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from random import Random

@@ -7,8 +7,6 @@ copied as they are (after a power failure only the written parts), and then the 
 do has no effect on the machine or on the copied files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -6,8 +6,6 @@ Impossible states (two first processes of one container, the same address twice 
 as a `violation`. Does not know: engines, ports, the log.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -5,8 +5,6 @@ reboots. Then the faults end, a few more requests must succeed, and all activity
 removed, and nothing may be left. `run(seed)` returns the violations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -338,5 +336,5 @@ def views() -> Views:
 def _time_of(line: str) -> float:
     try:
         return float(line.split()[0])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return math.inf

@@ -1,7 +1,5 @@
 """A simulation in which the engine has `keep-free`, while images are pulled and the disk runs short again and again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """BuildKit's protocol with a simulated engine, where waiting takes no time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

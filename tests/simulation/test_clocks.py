@@ -1,7 +1,5 @@
 """The host's clock is set an hour forward or back: no delay becomes longer or shorter."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

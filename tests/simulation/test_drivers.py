@@ -1,7 +1,5 @@
 """The simulated drivers implement the ports completely, so a change of a port fails here and not in a simulation."""
 
-from __future__ import annotations
-
 import inspect
 from random import Random
 from typing import Any, get_type_hints

@@ -1,7 +1,5 @@
 """When published ports are held, and for how long, in virtual time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

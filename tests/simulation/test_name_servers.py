@@ -1,7 +1,5 @@
 """Running containers follow the host's name servers, in virtual time."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any, cast

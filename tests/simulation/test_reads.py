@@ -1,7 +1,5 @@
 """Read requests use projections, so a slow driver does not delay them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

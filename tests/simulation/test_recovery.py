@@ -1,7 +1,5 @@
 """What a start finds when the log and the machine disagree, and when the repair fails too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Faults that simulations found, each as a small test that does not depend on seeds."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The order in which an engine stops its parts."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from random import Random

@@ -3,8 +3,6 @@
 A failure prints its seed; `python -m tests.simulation SEED` repeats it and prints its events.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sampling import SAMPLES, sample_size

@@ -1,7 +1,5 @@
 """Freeing space in virtual time: the order of the steps, races with users of an image, failures, and some seeds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import SupportsIndex
 

@@ -1,7 +1,5 @@
 """The simulations' watchdog, with tasks that hang as in earlier engines."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

@@ -3,8 +3,6 @@
 Uses trio's internals, because it must also cancel shielded scopes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -7,8 +7,6 @@ know: how the engine cleans up.
 because trash, cgroups and namespaces disappear shortly after the event.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

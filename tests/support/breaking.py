@@ -4,8 +4,6 @@ It listens on the unix socket in ISHMAEL_BREAKING. `tasks` lists every task of t
 parents. `break NUMBER` raises an error at the position where that task waits.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

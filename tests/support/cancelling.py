@@ -1,7 +1,5 @@
 """Cancels an operation at each place where the engine waits for it, one place after the other."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Certificates for tests: an authority, certificates for servers and clients, and signed registry tokens."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 import ipaddress

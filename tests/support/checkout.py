@@ -1,7 +1,5 @@
 """The checkout: a temporary copy for tools that change the code before they test it, and a view for other users."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

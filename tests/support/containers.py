@@ -1,7 +1,5 @@
 """Real containers for tests: a busybox root file system, launches with it, and the test's own runtime."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

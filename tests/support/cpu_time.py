@@ -4,8 +4,6 @@ A thread's CPU time does not include waiting for a core, but it is not exact eit
 what earlier tests have left, and in a virtual machine the time that the host needs to supply memory.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import time

@@ -4,8 +4,6 @@ Every engine has its own roots, socket and namespace. Tests can therefore run in
 interfaces. `close` ends containers, supervisor and namespace, and `leaks` returns what is left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -16,8 +16,6 @@ The commands run in the engine's network namespace. `ishmaeld` gets the engine's
 reloads the engine, and /var/lib/ishmael and /etc/ishmael stand for the engine's own folders.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Valid and invalid values for fields and parameters of the API, for generated requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 PLACES = ("", "/", "/tmp", "tmp", "/a/../..", "/etc/passwd", "/nosuch/x", "/x\0y", "/ü/ñ", "//", "a b", "/proc/self")

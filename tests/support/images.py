@@ -1,8 +1,6 @@
 """Images from the machine's static busybox, as files and as blobs: without a network, and always with the same
 bytes."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -3,8 +3,6 @@
 With ISHMAEL_LAYOUT=SEED, every engine under test gets a random layout, unless its test has prepared the data root.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -4,8 +4,6 @@ Owns: the check after the end, when the roots are deleted and there is no log to
 running engine with its log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

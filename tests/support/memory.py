@@ -3,8 +3,6 @@
 Every event passes through the codec first, so a fold here is the fold of the stored events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

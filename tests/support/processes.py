@@ -1,8 +1,6 @@
 """Reads one file of every process of the machine quickly: audits examine a thousand processes several times a
 second."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An engine of an ordinary user. The user exists only in the mount namespace of the commands that run as it."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,8 +1,6 @@
 """An engine without a runtime, for tests: the real log, projections, storage, image and network reactors, and the API
 on a unix socket; with a registry in memory, and networks and volumes without a kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import types

@@ -1,7 +1,5 @@
 """Services on real engines: a small web server, clients for it, and what must be gone after a service."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

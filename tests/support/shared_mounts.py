@@ -3,8 +3,6 @@
 A mount that an engine forgets to separate from the host's shows only there.
 """
 
-from __future__ import annotations
-
 from engine.drivers.linux.supervisor import kernel
 
 

@@ -7,8 +7,6 @@ with NUL, control and non-ASCII characters, and strings that are too long for na
 with certain names, so that many requests pass the first check.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, cast

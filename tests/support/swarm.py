@@ -1,7 +1,5 @@
 """Several engines on hosts of one network: each in its own namespace, connected to a switch in another one."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

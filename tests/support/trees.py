@@ -1,7 +1,5 @@
 """Describes directory trees, so that tests can compare them byte for byte."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -7,8 +7,6 @@ the host, reversed, to search for in memory. For the search, each process is sto
 once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

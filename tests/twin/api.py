@@ -1,7 +1,5 @@
 """A state machine that sends requests of the API, and compares responses, documents and events."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Sends one request to both daemons, and compares the responses, the documents, the data and the events."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

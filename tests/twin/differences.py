@@ -1,7 +1,5 @@
 """Finds the differences between two observations, and reads the list of accepted ones from differences.toml."""
 
-from __future__ import annotations
-
 import enum
 import json
 import math

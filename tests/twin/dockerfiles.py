@@ -1,7 +1,5 @@
 """Strategies for Dockerfiles, and the context that they read. Most combinations can be built."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

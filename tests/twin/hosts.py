@@ -1,7 +1,5 @@
 """What a daemon finds on its host: routes, the IPv6 setting, and files that containers can mount."""
 
-from __future__ import annotations
-
 import shutil
 
 from engine.drivers.linux.network.kernel import has_ipv6

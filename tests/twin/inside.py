@@ -1,7 +1,5 @@
 """A state machine that runs containers with many options, and compares what their processes see."""
 
-from __future__ import annotations
-
 import re
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """The objects and the data that a daemon has, under names that both daemons have in common."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from pathlib import Path

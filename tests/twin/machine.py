@@ -1,7 +1,5 @@
 """The base of the state machines, and their random runs."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -6,8 +6,6 @@ registry digest, or the exit code or log of an imported container. Where the eng
 without any migration, differences.toml applies.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """What a client sees of a daemon, as JSON values that two daemons can have in common."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import io
@@ -196,5 +194,5 @@ def _is_idle(pid: int) -> bool:
         if (process / "cmdline").read_text().replace("\0", " ").strip() == IDLE:
             return True
         return any(_is_idle(int(child)) for child in (process / f"task/{pid}/children").read_text().split())
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False

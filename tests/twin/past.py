@@ -1,7 +1,5 @@
 """Gives a Docker a past: random histories of the differential test, and what years of use leave behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Strategies for the names, bodies and filters of requests: mostly what people send, and some mistakes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

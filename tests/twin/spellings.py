@@ -3,8 +3,6 @@
 Go's decoder accepts far more than the specification describes, and clients in other languages rely on that.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Requests of the API have the same responses, documents and events as with dockerd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Generated Dockerfiles through buildx: the image's files and configuration, and which steps ran after a change."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

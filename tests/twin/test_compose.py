@@ -4,8 +4,6 @@ Each service depends on the one before it. Otherwise Compose would start them co
 timing which of them run after a failure.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Volumes and their files: whatever is mounted, inherited, removed or pruned, the engine keeps what dockerd keeps."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.models.data_machine import DataMachine

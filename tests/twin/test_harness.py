@@ -1,7 +1,5 @@
 """The comparison notices differences, accepts only those on the list, and the page shows that list."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

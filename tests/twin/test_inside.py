@@ -1,7 +1,5 @@
 """The processes of a container see the same as with dockerd."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 

@@ -1,7 +1,5 @@
 """Dockers with a past are imported, and migration.py judges the result. tests/host does so for the whole command."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import random

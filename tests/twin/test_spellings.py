@@ -3,8 +3,6 @@
 The trial tries every spelling of spellings.py, in the order of its seed. Each daemon is a swarm of one node.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

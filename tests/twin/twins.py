@@ -1,7 +1,5 @@
 """The engine beside a real dockerd, and the comparison of what they show."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

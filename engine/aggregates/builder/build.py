@@ -5,8 +5,6 @@ The result of a step is cached beyond its build: a later step with the same cach
 the recorded options omit their values. Short values can still appear in the names of steps and in errors.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from typing import ClassVar, assert_never

@@ -4,8 +4,6 @@ This stream records only removals. Projections compute which results and history
 the builds and from this stream (engine/projections/steps.py, builds.py).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

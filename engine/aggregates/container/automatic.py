@@ -5,8 +5,6 @@ enforces limits. Each command names the run of the container that it is about, a
 has been started again since, or if the action no longer applies.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The rules of a container's checkpoints. One is made at a time, and only of a running container."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from engine.aggregates.container import commands as c

@@ -4,8 +4,6 @@ Requests come from the API and from reactors (restart, auto-remove); `Report...`
 observations. Every command names the container; times are UTC ns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -3,8 +3,6 @@
 Reading order of the aggregate: commands, events, state (with evolve), lifecycle (the table), restart, reports, decide.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from msgspec.structs import replace

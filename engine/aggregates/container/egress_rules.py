@@ -1,7 +1,5 @@
 """Refuses containers whose allow-list for outgoing traffic could not be enforced (docs/reference/egress.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from engine.aggregates.container.state import ContainerState

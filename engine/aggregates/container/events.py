@@ -6,8 +6,6 @@ The name under which an event is stored never changes. If a change of its fields
 An event named `...Requested` records an intent, and is written before the engine acts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

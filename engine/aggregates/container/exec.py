@@ -4,8 +4,6 @@ Its events have low retention, because programs run many. The command line is en
 arguments often contain passwords.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar, assert_never
 

@@ -5,8 +5,6 @@ options if it cannot enforce them. It checks at the container's creation and aga
 the engine's configuration may have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from engine.aggregates.container.rules import RuleFacts

@@ -4,8 +4,6 @@
 docs/internals/design/container.md is generated from it.
 """
 
-from __future__ import annotations
-
 import enum
 
 from engine.aggregates.container import events as e

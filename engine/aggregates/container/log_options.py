@@ -5,8 +5,6 @@ Only Docker's own drivers are listed here. Any other driver defines its own `Log
 constructors. This engine runs the constructors' checks when a container is created, so that they cannot fail a start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Merges a container's configuration with its image's. Source: moby daemon/commit.go merge."""
 
-from __future__ import annotations
-
 import posixpath
 
 from msgspec.structs import replace

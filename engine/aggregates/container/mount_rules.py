@@ -4,8 +4,6 @@ Pure: the caller passes in names for anonymous volumes, one per use. Source: mob
 volume/mounts/linux_parser.go.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable, Iterable, Mapping
 

@@ -4,8 +4,6 @@ A report can be outdated, for example if it is repeated after a crash. It then p
 because the sender could not react to that.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ and the real-time limits are then refused. The module does no I/O: the caller sa
 runconfig/hostconfig_unix.go validateResources, pkg/sysinfo parseUintList.
 """
 
-from __future__ import annotations
-
 from typing import Any, Generic, NoReturn, TypeVar
 
 import msgspec

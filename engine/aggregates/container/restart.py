@@ -4,8 +4,6 @@ Source: moby daemon/internal/restartmanager. The delay starts at 100 ms, doubles
 process ran for at least ten seconds.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.values.container.config import RestartPolicy
 
 DELAY_MS_MIN = 100

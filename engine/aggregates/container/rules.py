@@ -5,8 +5,6 @@ ignored silently. Rules for limits are in resource_rules.py. Source: moby daemon
 verifyPlatformContainerSettings, runconfig/hostconfig_unix.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ Sharing is checked twice: by the API, which returns the error to the client, and
 those of moby's daemon/container_operations.go.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from engine.aggregates.container.lifecycle import Status

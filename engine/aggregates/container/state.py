@@ -1,7 +1,5 @@
 """The state of a container: everything that deciders, reactors and `inspect` know about it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import assert_never
 

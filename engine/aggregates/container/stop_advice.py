@@ -4,8 +4,6 @@ The right way depends on what manages the container. For example, a task of a re
 `docker service scale`.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import NODE_LABEL, SERVICE_NAME_LABEL, TASK_LABEL, TASK_NAME_LABEL

@@ -4,8 +4,6 @@ All these events are in one stream. It does not record what is in use. `used` co
 running or interrupted transfers need. Content that is deleted together with an image is recorded by `image.removed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar
 

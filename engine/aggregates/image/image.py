@@ -8,8 +8,6 @@ Names (name.py) and manifests (manifest.py) have their own streams. The tag even
 image's history, except for those of versions up to 0.5 (legacy.py).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never

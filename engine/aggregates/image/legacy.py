@@ -4,8 +4,6 @@ They are converted to the same value types that name.py and manifest.py use toda
 name stays in the image's state until the name is next changed. A manifest or index stays until its image is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ A manifest or index is recorded with the blobs or manifests that it lists. It st
 is deleted, or until a prune finds that no image name refers to it.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, assert_never
 
 import msgspec

@@ -5,8 +5,6 @@ too. That stream remembers the image's manifest or index while the image has no 
 transactions that change names.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

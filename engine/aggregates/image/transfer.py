@@ -5,8 +5,6 @@ open. A pull that failed or was interrupted by a crash keeps its lease for a whi
 continue with that content. Then the lease is released, and content that nothing else uses is discarded.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar, assert_never
 

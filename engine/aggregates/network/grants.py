@@ -7,8 +7,6 @@ stream, because it must outlive a network that is removed while its plugin is do
 pools and addresses are recorded in the swarm's log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, assert_never
 

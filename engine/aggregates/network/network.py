@@ -3,8 +3,6 @@
 Addresses are chosen by pure functions (network/subnet.py).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from typing import ClassVar, assert_never

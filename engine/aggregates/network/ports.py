@@ -5,8 +5,6 @@ holds its ports from the request to start it until it exits. This aggregate does
 host listens on a port: the network driver finds out when it binds.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator, Mapping
 from itertools import chain

@@ -4,8 +4,6 @@ It has no final event: when the last manager leaves, the log is deleted. Its str
 "cluster", as in swarmkit.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, assert_never
 
 import msgspec

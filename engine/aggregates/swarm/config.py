@@ -3,8 +3,6 @@
 Configs follow the same rules as secrets. Those rules are in task_file.py.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from engine.aggregates.swarm import task_file

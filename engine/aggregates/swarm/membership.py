@@ -4,8 +4,6 @@ When the engine restarts, it learns here whether it must open a swarm's log, and
 forwarded to clients of `/events`.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

@@ -5,8 +5,6 @@ services are in their own streams; those of standalone containers, the network's
 and the commands that managers send to each other, call an attachment a "guest".
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

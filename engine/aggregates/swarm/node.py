@@ -4,8 +4,6 @@ The list of managers is stored in the swarm's stream as well (cluster.py), becau
 stay concerns all nodes. Both change in one transaction.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar, assert_never
 

@@ -3,8 +3,6 @@
 The log contains only the encrypted value; the key is stored elsewhere.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from engine.aggregates.swarm import task_file

@@ -5,8 +5,6 @@ once. The service also counts its tasks. If the leader plans new tasks from an o
 no task is created twice.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

@@ -8,8 +8,6 @@ tell the node yet. Such a shutdown is called *provisional*, and the leader can c
 For the tasks of jobs, and tasks with a cluster volume, the shutdown is final at once.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Mapping

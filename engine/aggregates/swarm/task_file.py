@@ -4,8 +4,6 @@ A file's name and value never change; only its labels do. secret.py and config.p
 types, stored names, and the type of the value. Source of the messages: swarmkit manager/controlapi/secret.go.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, Generic, TypeVar, assert_never

@@ -4,8 +4,6 @@ Before a node can use the volume, the plugin must attach it to that node, which 
 tells the engine which plugin call to make next. See docs/internals/design/cluster-volumes.md.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from typing import ClassVar, assert_never

@@ -10,8 +10,6 @@ Such a problem is called a condition. All these events are in one stream, `condi
 | open | no | `conditions.cleared` |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, assert_never
 

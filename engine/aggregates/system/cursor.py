@@ -1,7 +1,5 @@
 """Named cursors: the position up to which a client has read `/events`, stored for it by the engine."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

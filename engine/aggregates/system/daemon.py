@@ -4,8 +4,6 @@ The engine takes its configuration from the file and the flags, never from the l
 result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, assert_never
 

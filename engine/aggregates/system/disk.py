@@ -3,8 +3,6 @@
 One stream, `disk:host`. Removed images, build results and files kept for undo also have events in their own streams.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import ClassVar, assert_never

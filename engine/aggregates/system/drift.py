@@ -4,8 +4,6 @@ The stream `drift:host` has these differences and their repairs. Differences are
 alone appends no event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, assert_never
 

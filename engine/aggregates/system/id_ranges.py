@@ -4,8 +4,6 @@ A container with `userns=auto` holds a range from its creation to its removal. I
 the range, so it can get another one whenever it does not run (docs/reference/ids.md).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from typing import ClassVar, assert_never

@@ -4,8 +4,6 @@ Until an object is imported, its name is reserved. Otherwise a client could crea
 database would start without its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import ClassVar, NamedTuple
 

@@ -4,8 +4,6 @@
 tags of images were reserved here up to version 0.5, and are now only released.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar, assert_never
 

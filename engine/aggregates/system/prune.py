@@ -3,8 +3,6 @@
 The removal of each object has its own event.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

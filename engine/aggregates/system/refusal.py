@@ -3,8 +3,6 @@
 A refusal changes no other state.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -7,8 +7,6 @@ has a hash of the whole manifest. So the newest event authenticates every file o
 from the archive without an event.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar
 

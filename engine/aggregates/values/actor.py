@@ -3,8 +3,6 @@
 The log stores the text in `Cause.actor`. For example, `tls:carol` is a client whose certificate has the name carol.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 

@@ -3,8 +3,6 @@
 A limit on bytes is not enough: `{},` has three bytes, and takes a hundred once it is decoded.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """Something that is wrong with an engine, its host or its swarm. See docs/reference/monitoring.md."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from collections.abc import Iterable

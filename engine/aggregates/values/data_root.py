@@ -1,7 +1,5 @@
 """The folders of the data root, each of which an administrator can put on a disk of its own."""
 
-from __future__ import annotations
-
 import enum
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """Describes drift: a difference between the state that the event log records and what really exists on the host."""
 
-from __future__ import annotations
-
 import enum
 import shlex
 

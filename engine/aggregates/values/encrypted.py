@@ -5,8 +5,6 @@ Erasing an owner's key makes all its values unreadable, and the log's hash chain
 valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

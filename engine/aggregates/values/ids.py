@@ -4,8 +4,6 @@
 the image's configuration; `VolumeName` is chosen by the user. Ids are generated in engine/lib/entropy.py.
 """
 
-from __future__ import annotations
-
 from typing import NewType
 
 from engine.lib.gocompat import regexp

@@ -1,7 +1,5 @@
 """The labels that begin with `ishmael.`, which are instructions to the engine."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator, Mapping
 

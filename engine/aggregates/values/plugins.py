@@ -3,8 +3,6 @@
 Source: moby api/types/plugin, daemon/pkg/plugin/backend_linux.go (computePrivileges), v2/settable.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec

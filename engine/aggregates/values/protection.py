@@ -1,7 +1,5 @@
 """The labels that protect a container or a volume from removal, or that exempt a container from `docker undo`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from engine.lib.errors import Reason, Rejected

@@ -1,7 +1,5 @@
 """The header `traceparent`. Source: W3C Trace Context."""
 
-from __future__ import annotations
-
 from engine.lib.gocompat import regexp
 
 EXPORT_SPANS = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"

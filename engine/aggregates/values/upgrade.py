@@ -1,7 +1,5 @@
 """The values that the log records about upgrades of a Compose project (docs/reference/upgrades.md)."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Owns: that order, the names of a client, and the record of each denial.
 """
 
-from __future__ import annotations
-
 import functools
 import grp
 import logging

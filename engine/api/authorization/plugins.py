@@ -4,8 +4,6 @@ A plugin must judge the request that the engine will execute. It therefore gets 
 body either whole or the request fails: however it was framed (CVE-2024-41110), and however long (CVE-2026-34040).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Protocol

@@ -3,8 +3,6 @@
 Owns what applies to every request. The routes are blueprints (engine/api/routes), which engine/api/app.py registers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial

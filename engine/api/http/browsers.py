@@ -4,8 +4,6 @@ A page of any site can make the browser send requests to 127.0.0.1, and `POST /b
 page cannot set. By changing the address of its own name (DNS rebinding), a page can also read the responses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 from werkzeug.datastructures import Headers

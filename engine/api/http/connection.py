@@ -7,8 +7,6 @@ Its deadlines and its share of memory are those of its slot (lib/concurrency/quo
 read before closing; otherwise a client of a unix socket would get a reset instead of the response.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from contextlib import suppress
@@ -109,7 +107,7 @@ class Connection:
                     data = self._sockets.read(self._stream.socket.fileno(), READ_BYTES)
                 except BlockingIOError:
                     continue
-                except (trio.ClosedResourceError, OSError):
+                except trio.ClosedResourceError, OSError:
                     break
                 if not data:
                     await self._end_of_input()
@@ -172,7 +170,7 @@ class Connection:
         async with self._send_lock:
             try:
                 await self._stream.send_all(data)
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 has_disconnected = True
             except trio.Cancelled:
                 self._sockets.close(self._stream.socket)  # part of a chunk may have been sent, so nothing may follow
@@ -223,7 +221,7 @@ class Connection:
             with trio.move_on_after(LINGER_S, shield=True):
                 async with self._send_lock:
                     await self._stream.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             self._read_scope.cancel()  # the client has disconnected already
 
     # -- hijacking -----------------------------------------------------------------------------------------------------

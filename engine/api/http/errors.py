@@ -4,8 +4,6 @@
 dockerd, and the traceback is logged.
 """
 
-from __future__ import annotations
-
 import logging
 from http import HTTPStatus
 

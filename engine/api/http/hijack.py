@@ -5,8 +5,6 @@ connection.py releases the socket. Source: moby daemon/server/router/container (
 "Hijacking".
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -73,7 +71,7 @@ class Hijacked:
         try:
             if rest:
                 await self._stream.send_all(rest)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
 
     def finish(self) -> None:
@@ -100,7 +98,7 @@ class Hijacked:
             return data
         try:
             return bytes(await self._stream.receive_some(max_bytes))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return b""
 
 

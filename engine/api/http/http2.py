@@ -5,8 +5,6 @@ to it as to a client that upgrades there. Hypercorn's HTTP/2 is not used, becaus
 whole connection there, and BuildKit's clients send their files on the connection of their calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, cast

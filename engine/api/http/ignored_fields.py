@@ -5,8 +5,6 @@ example because the client's API version is older than the field (`cleared_field
 field needs no entry here. Go clients send every field, so one with a zero value does not count.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ does only the second. Therefore a body is first decoded to plain values, then ma
 Struct, and converted. Error messages are moby's (daemon/server/httputils/httputils.go ReadJSON).
 """
 
-from __future__ import annotations
-
 from itertools import islice, repeat
 from typing import Any, TypeVar
 

@@ -3,8 +3,6 @@
 connection.py handles one connection.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Identifies the client of a request for the log: SO_PEERCRED, its container, and the correlation id."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -209,7 +207,7 @@ def user_name(uid: int) -> str:
     """Return a user's name from the host's user database, cached; "" if there is none, or if it contains a space."""
     try:
         name = pwd.getpwuid(uid).pw_name
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return ""
     return "" if any(character.isspace() for character in name) else name
 

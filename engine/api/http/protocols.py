@@ -13,8 +13,6 @@ Differences from hypercorn:
 - A URL may have bytes that are not ASCII, as in net/http. curl does not escape those of a query.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sized

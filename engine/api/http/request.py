@@ -3,8 +3,6 @@
 Routes import `request` from here instead of from quart. It is the same proxy, with the type of this class.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Creates responses in Docker's format."""
 
-from __future__ import annotations
-
 import msgspec
 from quart import Response
 

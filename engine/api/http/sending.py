@@ -3,8 +3,6 @@
 Nearly every response fits into the socket's buffer, and no other task needs to run before it is sent.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

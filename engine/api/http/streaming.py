@@ -3,8 +3,6 @@
 Each yielded piece is sent at once as one chunk. The work for such a response is cancelled when the client disconnects.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing

@@ -3,8 +3,6 @@
 Lengths count bytes as they were sent, with their escapes.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from engine.lib.gocompat import slash_paths

@@ -4,8 +4,6 @@ A TLS session cannot be passed to another process, but a hijacked connection mus
 relays the decrypted bytes to a socket pair, whose other end is served like any connection. Does not know: HTTP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import ssl

@@ -3,8 +3,6 @@
 Old versions lack some routes. Each route handles the other differences itself, with `request.api_version`.
 """
 
-from __future__ import annotations
-
 from engine.lib.errors import Reason, Rejected
 from engine.version import (
     API_VERSION_MAX,

@@ -4,8 +4,6 @@ wsproto implements RFC 6455. The other end of the byte stream is a socket that t
 attachment whose data passes through the engine, because the copier does not know websockets.
 """
 
-from __future__ import annotations
-
 import codecs
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The messages of `/events` that a restricted socket shows. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.projections.events.messages import FeedMessage

@@ -4,8 +4,6 @@ A field that is not named here is left out, so a new field of the API is hidden 
 no secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 Shape = Mapping[str, "Shape"]

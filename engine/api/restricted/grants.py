@@ -1,7 +1,5 @@
 """The actions that a restricted socket can allow, each with its parameters, filters and shown fields. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase  # noqa: TID251 - the administrator's patterns, on the engine's own names
 from typing import NamedTuple

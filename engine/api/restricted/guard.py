@@ -1,7 +1,5 @@
 """Serves the requests of one restricted socket: checks and paces them, and takes secrets out of their responses."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any, NoReturn, cast
 

@@ -1,7 +1,5 @@
 """Slows down a client that would take more than its share of the engine's time."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -50,7 +48,7 @@ class Budget:
         finally:
             self.spend(CPU_COST_FACTOR * (time.process_time() - began))
 
-    async def paced(self, chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    async def paced(self, chunks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
         """Yield the chunks of a stream as fast as the budget allows. An empty one stands for work without output."""
         async with contextlib.aclosing(chunks):
             async for chunk in chunks:

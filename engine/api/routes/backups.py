@@ -1,7 +1,5 @@
 """`/backups/...`, for `docker backup` (docs/reference/api-extensions.md)."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -3,8 +3,6 @@
 This is not in Docker's API; `ishmaeld migrate` uses it (docs/internals/design/migration.md).
 """
 
-from __future__ import annotations
-
 import os
 
 import msgspec

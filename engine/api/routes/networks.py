@@ -1,7 +1,5 @@
 """`/networks/...`: list, inspect, create, connect, disconnect, delete, prune."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

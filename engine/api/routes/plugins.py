@@ -1,7 +1,5 @@
 """`/plugins/...`: managed plugins. Source: moby daemon/server/router/plugin."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from quart import Blueprint, Response
 

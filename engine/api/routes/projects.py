@@ -1,7 +1,5 @@
 """`/projects/...` and `/timers/...`, for the commands that take all projects (docs/reference/api-extensions.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """`/snapshots/...`, for `docker snapshot`. These are extensions (docs/reference/api-extensions.md)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
@@ -131,10 +129,10 @@ def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
         return json_response(dict(zip(("Restored", "Images", "Warnings"), result, strict=True)), 201)
 
 
-async def _archive_response(archive: AsyncGenerator[bytes, None]) -> Response:
+async def _archive_response(archive: AsyncGenerator[bytes]) -> Response:
     """Stream an archive. If it fails after its first bytes, a line of JSON says why, and the response is cut off."""
 
-    async def chunks() -> AsyncGenerator[bytes, None]:
+    async def chunks() -> AsyncGenerator[bytes]:
         async with aclosing(archive):
             yield await anext(archive)
             try:

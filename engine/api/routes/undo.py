@@ -3,8 +3,6 @@
 This is not in Docker's API; `docker undo` uses it (docs/reference/api-extensions.md).
 """
 
-from __future__ import annotations
-
 from quart import Blueprint, Response
 
 from engine.aggregates.kept import ObjectKind

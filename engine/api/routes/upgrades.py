@@ -1,7 +1,5 @@
 """`/upgrades/...`, for `docker upgrade` and `docker rollback` (docs/reference/api-extensions.md)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import assert_never

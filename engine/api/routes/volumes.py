@@ -3,8 +3,6 @@
 A volume of this node hides a cluster volume of the same name.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -4,8 +4,6 @@ Unknown keys are refused. A name is a regular expression; health and status must
 daemon/list.go.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.secrets import has_secret_labels
 from engine.aggregates.values.swarm.cluster import TASK_LABEL

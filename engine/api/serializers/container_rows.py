@@ -3,8 +3,6 @@
 Without the cache, a list of 100 containers takes four times as long, and the engine does nothing else meanwhile.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Pure. The route decrypts the environment and passes it in.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

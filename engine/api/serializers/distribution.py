@@ -4,8 +4,6 @@ Platforms are copied from the registry's document and not normalised, because an
 engine does not know. Source: moby daemon/server/router/distribution.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 
@@ -43,7 +41,7 @@ def config_platforms(body: bytes) -> list[Platform]:
     """Return the platform in an image's configuration; an empty list if it has none."""
     try:
         platform = bounded_json.decode_as(body, Platform)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return []  # not an image: the configuration of an artifact can be anything
     return [_complete(platform)] if platform.os or platform.architecture else []
 

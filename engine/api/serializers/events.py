@@ -3,8 +3,6 @@
 Source: moby daemon/events/filter.go; Engine API `EventMessage`; old keys for clients before 1.52.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 The log omits defaults, but `inspect` must not, because clients access the fields.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

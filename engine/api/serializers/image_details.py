@@ -3,8 +3,6 @@
 Source: moby daemon/containerd/image_list.go.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -3,8 +3,6 @@
 Source: Engine API `ImageManifestSummary`; moby daemon/containerd/image_list.go (multiPlatformSummary).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Source: Engine API `ImageSummary`, `ImageInspect`, `HistoryResponseItem`; moby d
 image_inspect.go, image_history.go), router/image/image_routes.go for differences between versions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Source: moby daemon/server/httputils/write_log_stream.go.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from urllib.parse import quote_plus

@@ -3,8 +3,6 @@
 Source: Engine API `NetworkSummary`, `NetworkInspect`; moby daemon/network.go.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Any

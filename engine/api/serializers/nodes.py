@@ -1,7 +1,5 @@
 """Nodes of a cluster in Docker's format. Source: Engine API `Node`; moby daemon/cluster/convert/node.go."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Secrets and configs in Docker's format. Source: Engine API `Secret`, `Config`, `SecretSpec`, `ConfigSpec`."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Mapping

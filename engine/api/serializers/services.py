@@ -1,7 +1,5 @@
 """Services and tasks in Docker's format. Source: Engine API `Service`, `Task`; moby daemon/cluster/convert."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """One document of `docker stats`: a cgroup's measurements in Docker's format, with the keys of v1 or v2."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Source: Engine API `Swarm`, `SwarmSpec`, `SwarmInfo`; moby daemon/cluster/convert/swarm.go.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, Sequence
 from typing import Any

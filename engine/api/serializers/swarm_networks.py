@@ -1,7 +1,5 @@
 """What a node adds to the inspection of a swarm's network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Source: Engine API `SystemVersion`, `SystemInfo`; moby daemon/info.go, info_unix
 daemon/server/router/system/system_routes.go.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Source: Go's time package (trailing zeros of the fraction are cut) and docker/go-units `HumanDuration`.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from engine.lib.clock import SECOND_NS

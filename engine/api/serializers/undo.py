@@ -1,7 +1,5 @@
 """The documents of `/undo`, and what `/info` and `/system/df` say about kept objects."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from engine.aggregates.kept import KeptState

@@ -1,7 +1,5 @@
 """Volumes in Docker's format. Source: Engine API `Volume`, `VolumeListResponse`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The images that belong to the build cache, as its records."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 

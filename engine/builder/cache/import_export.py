@@ -5,8 +5,6 @@ step when it needs its files. An export lists all steps, with the layers of the 
 (`mode=max`). Neither chooses between the results of a step: step_cache.py does.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 That is the digest of the files that the step reads (COPY), or else the identity of the whole input (RUN).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import takewhile

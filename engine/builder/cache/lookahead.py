@@ -8,8 +8,6 @@ runs.
 The outcome is only a preference. Whatever it says, a step gets a result with its key (step_cache.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice, product
 

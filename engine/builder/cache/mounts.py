@@ -1,7 +1,5 @@
 """Cache mounts (`RUN --mount=type=cache`): directories that are kept between builds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager

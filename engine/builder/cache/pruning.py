@@ -5,8 +5,6 @@ before it happens. Snapshots that no longer belong to a result are discarded aft
 again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import trio

@@ -18,8 +18,6 @@ unavailable, the solver withdraws it and asks again.
 The engine's cache is the `steps` view of the event log, which maps keys to the snapshots that the steps wrote.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
@@ -208,7 +206,7 @@ class StepCache:
         else:
             try:
                 solved = await self.describe(build, graph, vertex, inputs)
-            except (DriverError, Rejected, ResultWithdrawnError):
+            except DriverError, Rejected, ResultWithdrawnError:
                 return []  # The step meets the error itself if it gets these inputs.
             runs = [] if solved.step.ignores_cache else self._usable_runs(build, vertex, solved)
         return [

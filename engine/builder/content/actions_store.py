@@ -5,8 +5,6 @@ finds the newest. Contents go to and come from signed URLs, which errors do not 
 packages/cache, version 2 of the service.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress

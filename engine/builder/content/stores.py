@@ -4,8 +4,6 @@ Nothing that they send is trusted: documents have a maximal size, and everything
 containerd api/services/content/v1, moby/buildkit session/content.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
@@ -192,6 +190,6 @@ async def read_small(source: AsyncIterator[bytes], name: str) -> bytes:
     return bytes(body)
 
 
-def closed_after(chunks: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes, None]]:
+def closed_after(chunks: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes]]:
     """Close a driver's stream after the block, which releases its files and connections."""
-    return aclosing(cast("AsyncGenerator[bytes, None]", chunks))
+    return aclosing(cast("AsyncGenerator[bytes]", chunks))

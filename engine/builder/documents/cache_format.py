@@ -5,8 +5,6 @@ with an inline cache and a separate cache therefore have the same format. BuildK
 written, because its keys are computed differently.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter

@@ -4,8 +4,6 @@ A result passes through the client before it is exported, and may come from any 
 read. Source: moby/buildkit exporter/containerimage/exptypes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Source: OCI image-spec; in-toto Statement v1; moby/buildkit docs/attestations/attestation-storage.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from urllib.parse import quote
 

@@ -4,8 +4,6 @@ They are read before the build starts, so that a typing error costs no time. Sou
 exporter/containerimage/opts.go, exporter/local/fs.go, frontend/attestations/parse.go.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Collection, Mapping
 

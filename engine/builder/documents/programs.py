@@ -4,8 +4,6 @@ Both are found like a base image, so a named context can replace them. The funct
 frontend (formats/dockerfile/interface.py). Source: moby/buildkit docs/attestations/sbom-protocol.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

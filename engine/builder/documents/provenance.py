@@ -4,8 +4,6 @@
 Dockerfile. Source: slsa.dev/provenance v0.2 and v1; moby/buildkit docs/attestations/slsa-definitions.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Keeps what may be secret in a build's options out of the log, and out of default attestations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from engine.lib.printable import without_url_secrets

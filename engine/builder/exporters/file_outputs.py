@@ -4,8 +4,6 @@ A single result is sent as it is. Several platforms, attestations and SOURCE_DAT
 is made by file operations. Source: moby/buildkit exporter/local, exporter/tar.
 """
 
-from __future__ import annotations
-
 import posixpath
 from itertools import combinations
 

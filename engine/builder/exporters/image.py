@@ -4,8 +4,6 @@ The build holds all of it, so what no image uses in the end is discarded. A plai
 are one transaction. image_outputs.py adds manifests and indexes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

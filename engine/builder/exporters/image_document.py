@@ -5,8 +5,6 @@ are those of the layers, so that an image whose steps all came from the cache is
 daemon/internal/builder-next/exporter/mobyexporter/writer.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

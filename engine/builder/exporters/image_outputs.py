@@ -4,8 +4,6 @@ Manifests name compressed layers, and compressing takes time. An image that only
 unless it needs one for its platforms, attestations or annotations (docs/internals/design/build.md, "Outputs").
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 The frontend is a generator without I/O (engine/formats/dockerfile/interface.py). A driver runs it in the sandbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import TypeVar

@@ -4,8 +4,6 @@ It is confined like a step, and has no privileges whatever the build has. Its op
 writes to stderr is shown in the progress. Source: moby/buildkit frontend/gateway/gateway.go.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.container.config import HostConfig

@@ -5,8 +5,6 @@ Dockerfile could not do: graphs are solved with the build's entitlements, and th
 Source: moby/buildkit frontend/gateway/gateway.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ transcript.py has the messages for steps. Source: moby daemon/builder/dockerfile
 daemon/builder/remotecontext/detect.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Mapping
 from itertools import islice
 

@@ -6,8 +6,6 @@ others wait for `Solve`. Owns the running builds by reference; bridge.py and job
 moby/buildkit control/control.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial

@@ -1,7 +1,5 @@
 """Keeps the files of a failed step as an image of the build cache, in which the user can open a shell."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 
@@ -55,7 +53,7 @@ class FailedStepExporter:
             async with build.vertex_progress("keeping the files of the failed step", self._clock):
                 add = await self._packer.store_layers(build, await self._packer.pack_image(build, product))
                 await self._registrar.add(replace(add, origin=FAILED_STEP, build=""), cause=build.cause)
-        except (Rejected, DriverError):
+        except Rejected, DriverError:
             return failed
         files = "from before the step, which had secrets" if has_secrets(operation) else "that the step has left"
         hint = f"To open a shell in the files {files}:\n  docker run --rm -it {short(add.image_id)} /bin/sh"

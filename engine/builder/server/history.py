@@ -4,8 +4,6 @@ The log has the records. Progress and provenance are in memory, because the outp
 Source: moby/buildkit solver/llbsolver/history.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 

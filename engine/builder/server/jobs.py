@@ -4,8 +4,6 @@ Owns the order: caches are imported, a frontend names the results, they are solv
 and caches are written. A failed build writes its caches too. Source: moby/buildkit solver/llbsolver/solver.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -120,7 +118,7 @@ class Job:
             products, response = await self._build_and_export(build, bridge)
         except SolveError as failed:
             raise await self._salvage(build, failed) from None
-        except (Rejected, DriverError, Status):
+        except Rejected, DriverError, Status:
             await self._save_unfinished(build, self._graphs)
             raise
         for cache_output in self._separate_caches if products else ():

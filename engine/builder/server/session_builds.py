@@ -5,8 +5,6 @@ with BuildKit's status messages in it.
 Source: moby daemon/internal/builder-next/builder.go, daemon/server/router/build/build_routes.go.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator, Mapping
 

@@ -1,7 +1,5 @@
 """Converts progress and errors to messages of BuildKit's protocol. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate

@@ -5,8 +5,6 @@ Dockerfile, each when the previous ones are complete. An instruction without a v
 immediately. Source: moby daemon/builder/dockerfile/evaluator.go, dispatchers.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from itertools import takewhile
 

@@ -4,8 +4,6 @@ The engine shows each source to the client before it fetches it. The client deci
 resolves to. Every failure denies the source. Source: moby/buildkit sourcepolicy/policysession, llbsolver/policy.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from engine.builder.build import Build

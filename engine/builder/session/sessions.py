@@ -4,8 +4,6 @@ In a session the roles are reversed: the client is the gRPC server, and the engi
 and the calls. Source: moby/buildkit session/.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -241,7 +239,7 @@ class Sessions:
             raise DriverError("secret", f"invalid secret size {len(data)}", kind=ErrorKind.INVALID)
         return data
 
-    async def uploaded(self, build: Build, vertex: Digest, path: str) -> AsyncGenerator[bytes, None]:
+    async def uploaded(self, build: Build, vertex: Digest, path: str) -> AsyncGenerator[bytes]:
         """Yield the client's upload for a path: an archive that it reads from its stdin."""
         session = await self.get(build.sessions_for(vertex)[0])
         if not session.offers(_UPLOAD):

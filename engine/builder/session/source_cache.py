@@ -4,8 +4,6 @@ Owns which snapshot belongs to which source, and discards a replaced snapshot wh
 only: a start discards all of these snapshots.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
 

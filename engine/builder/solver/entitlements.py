@@ -1,7 +1,5 @@
 """Entitlements: the privileges (`--allow`) that steps need for the host's network or for running unconfined."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from engine.config.builder import BuilderConfig

@@ -3,8 +3,6 @@
 The solver decides whether a step must run. Every step writes its own snapshots; the solver discards them if it fails.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import posixpath

@@ -3,8 +3,6 @@
 Such a process has no container. This module writes its files in /etc, reads its output, and removes it after its exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ A build counts only while one of its processes runs. The builds of a bake file w
 would deadlock if each kept its place from its start to its end.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

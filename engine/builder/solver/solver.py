@@ -11,8 +11,6 @@ would put other files below the results that were chosen since. So the result is
 depends on it, and those vertices are solved again. All others go on.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

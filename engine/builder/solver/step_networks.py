@@ -4,8 +4,6 @@ An address is in the log before it is used, so a crash leaks none. One on a netw
 transaction of the step's start. Those of the swarm and of the gateway network are known only later.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Applies `builder.egress` to what the engine itself fetches for a build. The firewall sees only the steps."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ The keys of steps depend on the contents, so each build asks the server. A downl
 or `--checksum` is the same. Source: moby/buildkit source/http/source.go, source/git/source.go, session/upload.
 """
 
-from __future__ import annotations
-
 import base64
 import unicodedata
 from collections.abc import AsyncIterator, Mapping

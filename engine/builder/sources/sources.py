@@ -4,8 +4,6 @@ The key of a source depends only on its contents: an image's layers, or files. A
 layers, so those of a registry are fetched only when their files are needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

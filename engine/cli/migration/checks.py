@@ -1,7 +1,5 @@
 """Finds what a migration would lose outside the import itself, which dry_run.py tries. Changes nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 import shutil

@@ -1,7 +1,5 @@
 """The requests to Docker and Ishmael that all parts of a migration share."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Decides about the objects that both engines have: which are the same, and which of Ishmael's may be removed."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Collection

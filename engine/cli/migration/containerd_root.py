@@ -3,8 +3,6 @@
 Source: containerd core/metadata/buckets.go, core/snapshots/storage/bolt.go.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Stops and starts the containers of Docker or Ishmael in the order of their dependencies, through the API."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
 

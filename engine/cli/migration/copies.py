@@ -1,7 +1,5 @@
 """The plan of a migration's copies: where each tree really is, where it goes, and whether it fits."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -95,7 +93,7 @@ def table(copies: Sequence[Copy]) -> list[str]:
     rows = [("DATA", "SIZE", "DEVICE", "SOURCE", "DEVICE", "TARGET")]
     rows += [(copy.subject, human_size(copy.size_bytes), *_cells(copy.source), *_cells(copy.target)) for copy in copies]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
 
 
 def _cells(path: Path) -> tuple[str, str]:

@@ -5,8 +5,6 @@ UNREADABLE. Source: moby daemon/internal/{image,layer}, daemon/container, daemon
 github.com/vbatts/tar-split.
 """
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import gzip

@@ -3,8 +3,6 @@
 Sentences have no secrets, and no values of unknown settings, which may be secret.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import os

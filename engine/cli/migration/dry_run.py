@@ -5,8 +5,6 @@ namespaces of its own, where Docker's bridges, routes and ports do not exist, an
 also its program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import pickle

@@ -1,7 +1,5 @@
 """`ishmaeld check-import`: says whether Docker's data root can be deleted without a loss."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -7,8 +7,6 @@ An object gets its name or its files in a last step, so an interrupted import ca
 under the same name is never replaced.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import shutil

@@ -5,8 +5,6 @@ command continues. At no point can both engines start the containers, or either 
 docs/internals/design/migration.md has the design.
 """
 
-from __future__ import annotations
-
 import abc
 import argparse
 import contextlib

@@ -4,8 +4,6 @@ Otherwise `docker compose up` would find the former image under the same name th
 The two engines do not run at the same time, so the images wait in files.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Collection, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds out where files really are, whichever links and bind mounts lead to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple

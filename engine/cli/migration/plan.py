@@ -1,7 +1,5 @@
 """Finds out what a migration would do with Docker's objects, while Docker runs. Changes nothing."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 What was imported, and what was used since, is in the log (`ImportStatus`).
 """
 
-from __future__ import annotations
-
 import enum
 from pathlib import Path
 from typing import Any

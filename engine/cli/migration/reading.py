@@ -3,8 +3,6 @@
 The worker sees the directories of that root at their own paths, read-only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -3,8 +3,6 @@
 Source: moby daemon/container/container.go, daemon/volume/mounts/mounts.go, daemon/libnetwork/network.go.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Changes Ishmael's daemon.json when it takes the place of Docker, and back. deploy/lifecycle knows the same values."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Docker's objects, as workers read them from its data root (reading.py) and as its API confirms them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ A link that leads to a tree is the administrator's, and is followed. No link ins
 runs under live-restore may change the tree meanwhile.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

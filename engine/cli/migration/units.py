@@ -4,8 +4,6 @@ Other units require `docker.service`, so a stand-in takes its name. An alias of 
 units, and so their containers, whenever the engine restarts. deploy/lifecycle knows the same files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator, Sequence

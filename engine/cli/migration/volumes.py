@@ -1,7 +1,5 @@
 """Copies the volumes that have changed since a migration back into the data root of a stopped Docker."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Runs code as another user of the host, with nothing of this process's environment."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """What `docker upgrade --all` and `docker backup --all` share. Functions raise CommandError."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

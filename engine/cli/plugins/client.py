@@ -4,8 +4,6 @@ Each connection is a process `docker system dial-stdio` with the user's global o
 work as they do for the CLI's own commands.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket
@@ -82,7 +80,7 @@ class Client:
 
     def messages(
         self, method: str, path: str, query: Query | None = None, document: object = None
-    ) -> Generator[dict[str, Any], None, None]:
+    ) -> Generator[dict[str, Any]]:
         """Yield the messages of a progress stream. One with an error raises it. `document` is the request's body."""
         body = None if document is None else [json.dumps(document).encode()]
         with self.request(method, path, query, body, {"Content-Type": "application/json"} if body else {}) as response:

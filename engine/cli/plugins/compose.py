@@ -1,7 +1,5 @@
 """Runs `docker compose` for a plugin, with the options by which the user has named the project."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 Compose does not print which files it reads, so this finds them in the same way. Source: compose-go cli/options.go.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Reads the output of `docker compose config --format json`, the *model*."""
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import json

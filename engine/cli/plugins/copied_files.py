@@ -3,8 +3,6 @@
 Compose's hash of a service lacks their contents, so a change of one alone gives no new container.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import tarfile

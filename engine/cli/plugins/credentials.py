@@ -3,8 +3,6 @@
 Source: docker/cli cli/config/configfile/file.go and cli/config/credentials.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

@@ -1,7 +1,5 @@
 """`docker egress`: shows and changes where a container may connect to (docs/guides/egress.md)."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from urllib.parse import quote
 

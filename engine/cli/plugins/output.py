@@ -1,7 +1,5 @@
 """Prints tables, times and progress as the docker CLI does."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

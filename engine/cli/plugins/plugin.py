@@ -3,8 +3,6 @@
 A plugin describes itself as a `Command` and passes it to `run_plugin`. Source: docker/cli cli-plugins/manager.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

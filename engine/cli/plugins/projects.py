@@ -1,7 +1,5 @@
 """What `docker upgrade` and `docker backup` need to know about the Compose project that the user has named."""
 
-from __future__ import annotations
-
 import json
 import os
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """`docker rollback`: puts a Compose project back to before an upgrade (docs/guides/updates.md)."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`docker snapshot`: snapshots of volumes and folders (docs/guides/snapshots.md)."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

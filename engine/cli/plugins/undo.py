@@ -1,7 +1,5 @@
 """`docker undo`: lists, restores and forgets removed containers, volumes, networks and images."""
 
-from __future__ import annotations
-
 import json
 from argparse import Namespace
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ This client pulls, builds, and runs the commands of Compose that the engine asks
 takes the snapshot, checks the result and rolls back.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ This process only decides which projects to take. Each upgrade runs in a child t
 nothing reads a project's files, or a user's logins and plugins, with other rights than that user's.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from argparse import Namespace

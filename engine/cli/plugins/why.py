@@ -1,7 +1,5 @@
 """`docker why`: prints what `replay why` says on the engine's host."""
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import Namespace

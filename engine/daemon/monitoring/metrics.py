@@ -4,8 +4,6 @@ Objects, such as containers by state, are counted at each scrape. Events, commit
 happen. Source: moby daemon/internal/metrics/metrics.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import prometheus_client as prometheus

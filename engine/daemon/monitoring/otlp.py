@@ -3,8 +3,6 @@
 Source: opentelemetry-proto, trace/v1/trace.proto and docs/specification.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 from urllib.parse import unquote, urlsplit

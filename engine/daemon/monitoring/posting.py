@@ -1,7 +1,5 @@
 """Sends HTTP POST requests to monitoring endpoints that the administrator has configured, such as webhooks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import NamedTuple, cast

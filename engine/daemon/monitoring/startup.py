@@ -1,7 +1,5 @@
 """Starts the kinds of monitoring that are configured."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence

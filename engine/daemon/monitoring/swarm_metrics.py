@@ -1,7 +1,5 @@
 """The Prometheus metrics of a swarm's services, tasks and nodes. Only managers have them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ pass its attribute `ishmael.correlation` to `replay log --correlation ID`. OpenT
 sends from threads of its own with blocking calls. Source: W3C Trace Context.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Mapping

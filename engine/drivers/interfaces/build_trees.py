@@ -5,8 +5,6 @@ is packed or copied between steps. Committed snapshots never change. The log's e
 (engine/aggregates/builder/build.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Protocol

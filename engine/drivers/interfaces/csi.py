@@ -1,7 +1,5 @@
 """The interface to the storage behind cluster volumes, which the CSI plugins of this host provide."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The interface that evaluates Dockerfiles. A few lines of one can ask for any amount of memory and CPU time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 

@@ -3,8 +3,6 @@
 The driver that created the objects inspects them, because only it knows what it requested from the kernel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The record of all drivers. bootstrap.py or a simulation chooses them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING

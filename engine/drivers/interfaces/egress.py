@@ -1,7 +1,5 @@
 """The interface to allow-lists for outgoing traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Interfaces for facts about the host (`/info`, `/version`), and for its process table (`/containers/{id}/top`)."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Interfaces that look up the user of a process, and the devices of the host. Both only read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ The files of a container stay where they are, because its id is not used again. 
 moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 

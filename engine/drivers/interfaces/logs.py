@@ -1,7 +1,5 @@
 """The interface for reading the output of containers. The copier, another process, writes it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import Protocol, TypeVar
 
@@ -61,7 +59,7 @@ class Logs(Protocol):
         render: Callable[[list[LogEntry]], T],
         ended: Callable[[], Awaitable[object]] | None = None,
         charge: Charge | None = None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Yield entries in the order written, in batches.
 
         The first batch is empty and comes when the files are open; removing the container has no effect on the reader

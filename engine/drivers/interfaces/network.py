@@ -3,8 +3,6 @@
 The driver allocates nothing: addresses and ports come from the log (aggregates/network).
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping, Sequence
 from typing import Protocol

@@ -4,8 +4,6 @@ All methods raise DriverError: `PluginRefused` if the plugin answered with an er
 the request. Returned addresses are valid and in their normal form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 See docs/internals/design/plugins.md.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol

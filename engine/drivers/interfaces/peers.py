@@ -3,8 +3,6 @@
 The messages, and what a certificate's owner may do, are in engine/raft/peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The interface that finds plugins and calls their methods. The users of each kind of plugin know its messages."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -103,7 +101,7 @@ class Plugins(PluginReader, Protocol):
         """Call `VolumeDriver.Mount` or another method. A response with `Err` is raised. Only connecting is retried."""
         ...
 
-    def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes, None]:
+    def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes]:
         """Call a method whose response is no JSON, and may have no end. Close the generator."""
         ...
 

@@ -1,7 +1,5 @@
 """The interface to OCI registries."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
@@ -145,7 +143,7 @@ class Registry(Protocol):
 
     def blob_range(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, start: int, end: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Stream exactly the bytes of a blob from `start` up to `end`, with one attempt. They are not verified here.
 
         Raises:

@@ -1,7 +1,5 @@
 """The interface to remote git repositories, as sources of builds."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -4,8 +4,6 @@ A container is identified by its id; the driver derives the names of cgroup, bun
 keeps exits in a journal until `forget`, so an engine that was stopped finds all of them with `list`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 

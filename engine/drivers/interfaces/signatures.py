@@ -1,7 +1,5 @@
 """The interface to the cryptographic verification of signatures. The caller decides whom it trusts, and for what."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The interface to the files of snapshots of volumes and folders."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -56,13 +54,13 @@ class Progress:
 class SnapshotReader(Protocol):
     """Reads the files of snapshots. Methods raise DriverError."""
 
-    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes]:
         """Yield the entries of a tar archive, without its end. The keys are the snapshots' directories in it."""
         ...
 
     def changes(
         self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield lines of JSON with the `Kind` (A, C or D) and the `Path` of what has changed since a snapshot."""
         ...
 

@@ -3,8 +3,6 @@
 The store has verified blobs by digest, and unpacked layers by ChainID. Image events decide what is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol

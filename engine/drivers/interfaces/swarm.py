@@ -1,7 +1,5 @@
 """The interfaces that only a node of a swarm needs. Their drivers are loaded on first use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The interfaces to volumes and to the sources of bind mounts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

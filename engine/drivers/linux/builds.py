@@ -3,8 +3,6 @@
 A version number would not do: builds of one version can differ, and a release need not change the supervisor.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 from pathlib import Path

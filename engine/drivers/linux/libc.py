@@ -4,8 +4,6 @@ This module loads nothing but the standard library, because workers import it. I
 calls. The supervisor must keep that lock when it clones, so it has its own bindings (supervisor/kernel.py).
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import ctypes

@@ -3,8 +3,6 @@
 This module loads nothing but the standard library, because workers import it. Source: proc_pid_mountinfo(5).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import NamedTuple

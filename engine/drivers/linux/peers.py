@@ -3,8 +3,6 @@
 Names in certificates are not compared with addresses, because nodes may move, and the root signs only for one cluster.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

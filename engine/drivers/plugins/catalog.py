@@ -1,7 +1,5 @@
 """The plugins of this host by name, and the handshake with each."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl
@@ -49,7 +47,7 @@ class HostPlugins:
                 self._plugins.pop(name, None)  # it may come back at another address
             raise
 
-    async def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes, None]:
+    async def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes]:
         plugin = await self._activated(name, patient=False)
         async with contextlib.aclosing(client.stream(plugin, self._tls.get(name), method, request)) as parts:
             async for part in parts:

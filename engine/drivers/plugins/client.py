@@ -3,8 +3,6 @@
 Each call has a connection of its own, so that a plugin that was restarted never gets a request twice or not at all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -57,9 +55,7 @@ async def post(
         wait_s = min(2 * wait_s, _WAIT_S_MAX)
 
 
-async def stream(
-    plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object
-) -> AsyncGenerator[bytes, None]:
+async def stream(plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object) -> AsyncGenerator[bytes]:
     """Yield the body of a response as it comes. There is no deadline: the reader ends it. Raises DriverError."""
     try:
         async with _posted(plugin, tls, method, msgspec.json.encode(request)) as response:

@@ -1,7 +1,5 @@
 """One call of a CSI plugin: gRPC on a connection of its own, with limits of time and size."""
 
-from __future__ import annotations
-
 import json
 
 import trio

@@ -3,8 +3,6 @@
 Source: moby pkg/plugins/discovery.go.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable
 from pathlib import Path

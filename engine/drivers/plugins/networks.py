@@ -3,8 +3,6 @@
 Source: moby daemon/libnetwork/drivers/remote/api, ipams/remote/api.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import ipaddress

@@ -4,8 +4,6 @@ A plugin registers, is configured, gets the list of containers, and is then aske
 containerd/nri pkg/adaptation.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

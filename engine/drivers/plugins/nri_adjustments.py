@@ -3,8 +3,6 @@
 Source: containerd/nri pkg/adaptation/result.go; moby daemon/internal/nri for what is supported.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.values.container.config import Mount
 from engine.drivers.interfaces.nri import Adjustment, NriContainer
 from engine.lib.errors import DriverError

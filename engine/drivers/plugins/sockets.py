@@ -1,7 +1,5 @@
 """The socket of a managed plugin. The plugin owns its folder, and may put a link to any socket of the host there."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ credentials in their key.
 Sources: distribution/spec/auth/{token,oauth}.md; RFC 9110 section 11.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from weakref import WeakValueDictionary

@@ -1,7 +1,5 @@
 """Parses the `WWW-Authenticate` headers of a registry. Source: RFC 9110, section 11."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import httpx

@@ -5,8 +5,6 @@ uploads.py writes, searching.py searches, and session.py has what they share. Th
 distribution-spec v1.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
@@ -104,7 +102,7 @@ class RegistryClient:
         credentials: Credentials | None,
         offset: int = 0,
         route: BlobRoute | None = None,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield a blob. After a broken connection, resume it, until all retries in a row bring no data."""
         path = f"/v2/{reference.path}/blobs/{digest}"
         request = RegistryRequest(
@@ -132,7 +130,7 @@ class RegistryClient:
 
     async def blob_range(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, start: int, end: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         span = f"{start}-{end - 1}"
         request = RegistryRequest(
             reference=reference,

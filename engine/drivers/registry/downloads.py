@@ -3,8 +3,6 @@
 Source of the error messages: moby daemon/builder/remotecontext/remote.go GetWithStatusError.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager
@@ -59,7 +57,7 @@ def _modified_at_ns(response: httpx.Response) -> int:
     try:
         modified = parsedate_to_datetime(response.headers.get("last-modified", ""))
         return int(modified.timestamp()) * 1_000_000_000
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0
 
 
@@ -68,11 +66,11 @@ def _filename(response: httpx.Response) -> str:
     headers["Content-Disposition"] = response.headers.get("content-disposition", "")
     try:
         return headers.get_filename("")
-    except (ValueError, TypeError):  # a malformed `filename*`
+    except ValueError, TypeError:  # a malformed `filename*`
         return ""
 
 
-async def _decompressed(chunks: AsyncGenerator[bytes, None], url: str) -> AsyncGenerator[bytes, None]:
+async def _decompressed(chunks: AsyncGenerator[bytes], url: str) -> AsyncGenerator[bytes]:
     """Decompress gzip in pieces of a limited size. httpx would expand each chunk at once, up to a thousandfold."""
     member = zlib.decompressobj(_GZIP_WBITS)
     try:
@@ -92,7 +90,7 @@ async def _decompressed(chunks: AsyncGenerator[bytes, None], url: str) -> AsyncG
         raise DriverError("download", f'Get "{url}": gzip: unexpected EOF', kind=ErrorKind.INVALID)
 
 
-async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes, None]:
+async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes]:
     try:
         async for part in response.aiter_raw():
             yield part

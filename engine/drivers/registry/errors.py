@@ -4,8 +4,6 @@ Sources: distribution spec, "Error codes"; moby daemon/internal/distribution/err
 those of failed connections.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
@@ -81,7 +79,7 @@ def retry_after_s(response: httpx.Response) -> float:
     try:
         until, now = parsedate_to_datetime(text), parsedate_to_datetime(response.headers["date"])  # the server's clock
         return max(0.0, until.timestamp() - now.timestamp())
-    except (KeyError, ValueError, OverflowError):
+    except KeyError, ValueError, OverflowError:
         return 0.0
 
 

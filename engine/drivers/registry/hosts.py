@@ -4,8 +4,6 @@ Adds to the rules of policy.py what needs I/O: `hosts.toml`, and names that reso
 server must not be able to turn off TLS for a host elsewhere, so connections to such a name go only into those ranges.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from contextlib import suppress

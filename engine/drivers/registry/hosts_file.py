@@ -3,8 +3,6 @@
 Source: containerd docs/hosts.md.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from typing import TypeVar

@@ -6,8 +6,6 @@ which must not receive its Authorization header; and a form with a password must
 The requests of all users share these clients, so a client remembers nothing that a server sends: no cookies.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

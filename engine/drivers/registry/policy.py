@@ -4,8 +4,6 @@ Uses the daemon's `registry-mirrors` and `insecure-registries` and the files of 
 daemon/pkg/registry (config.go, endpoint lookup; ReadCertsDirectory).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import ssl
@@ -160,7 +158,7 @@ def load_certificates(context: ssl.SSLContext, policy: RegistryPolicy, host: str
     directory = os.path.join(policy.certs_dir, host)
     try:
         names = sorted(os.listdir(directory))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     if not with_clients:
         names = [name for name in names if name.endswith(".crt")]

@@ -4,8 +4,6 @@ Docker Hub is asked at its index; other registries with https, and with http if 
 registry asks for them. Source: moby daemon/pkg/registry/search.go.
 """
 
-from __future__ import annotations
-
 import httpx
 import msgspec
 

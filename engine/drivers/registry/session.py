@@ -4,8 +4,6 @@ Owns what reading and writing share: the endpoint that works, its challenge, tok
 are added to a request.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
@@ -117,7 +115,7 @@ class Session:
         others = [endpoint for endpoint in candidates[:-1] if endpoint not in silent]
         try:
             return await self._ask_each(request, ask, [*others, last], last)
-        except (httpx.TransportError, DriverError):
+        except httpx.TransportError, DriverError:
             if silent:  # It may be back, and be the only host that can be reached or that has the image.
                 with suppress(httpx.TransportError, DriverError):
                     return await self._ask_each(request, ask, silent, last)

@@ -7,8 +7,6 @@ registry does not know (distribution drops an upload whose stream broke), the bl
 Source: OCI distribution-spec v1.1, "Pushing blobs", "Pushing a blob in chunks".
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 

@@ -12,8 +12,6 @@ the new state. Thinning works in the same way and replaces a segment instead of 
 Does not know: file formats, the rules of retention.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

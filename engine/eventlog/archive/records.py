@@ -1,7 +1,5 @@
 """The events with which the log records changes of its archive. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from engine.aggregates.system.segment import RecordSegment, SegmentChange

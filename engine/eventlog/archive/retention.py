@@ -11,8 +11,6 @@ an exec that has exited.
 Does not know: files, when a segment is old.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any

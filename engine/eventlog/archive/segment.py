@@ -10,8 +10,6 @@ streams of each block, and the chain hash before it. The trailer has the offset 
 Does not know: which segments exist (store.py), what may be removed (retention.py), what an event means.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import struct

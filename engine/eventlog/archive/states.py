@@ -7,8 +7,6 @@ are folded from the previous snapshot.
 Does not know: what states mean.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
@@ -173,6 +171,6 @@ def read(archive: Archive, segment: SegmentEntry) -> Snapshot | None:
         if not archive.recorded or hashlib.sha256(packed).digest() != segment.states:
             return None
         snapshot = msgspec.msgpack.decode(zstandard.ZstdDecompressor().decompress(packed), type=Snapshot)
-    except (OSError, ValueError, zstandard.ZstdError, msgspec.MsgspecError):
+    except OSError, ValueError, zstandard.ZstdError, msgspec.MsgspecError:
         return None
     return snapshot if (snapshot.position, snapshot.chain_hash) == (segment.last, segment.chain_hash) else None

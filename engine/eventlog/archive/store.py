@@ -8,8 +8,6 @@ is damage. The log records each change of the manifest with its hash (records.py
 events are read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 import threading
@@ -129,7 +127,7 @@ def recorded_manifest_hash(connection: sqlite3.Connection) -> str | None:
     row = connection.execute(_SELECT_NEWEST_RECORD).fetchone()
     try:
         event = RECORD_CODEC.decode(row[0].decode(), row[1])[2] if row is not None else None
-    except (LogError, UnicodeDecodeError, TypeError, AttributeError):
+    except LogError, UnicodeDecodeError, TypeError, AttributeError:
         return None
     return event.manifest if isinstance(event, SegmentRecorded) else None
 

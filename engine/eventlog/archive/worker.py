@@ -5,8 +5,6 @@ compressing would block the engine's event loop. It never writes to events.db; a
 the finished file to the manifest.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

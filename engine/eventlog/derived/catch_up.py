@@ -7,8 +7,6 @@ Events that no projection follows are not decoded either. All other events are a
 Does not know: what a projection means, where events are stored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -7,8 +7,6 @@ therefore follows the number of existing objects, and a name that was used a mil
 Does not know: commands, transactions, what a state means.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any

@@ -5,8 +5,6 @@ check that views.db belongs to this log and this code.
 Does not know: commands, commits, when snapshots are due (the application decides).
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Mapping, Sequence
@@ -126,7 +124,7 @@ class DerivedState:
                 try:
                     view.restore(msgspec.msgpack.encode(view.dump_of(states)))
                     self.restored[view.name] = positions.pop()
-                except (msgspec.MsgspecError, LookupError, ValueError):
+                except msgspec.MsgspecError, LookupError, ValueError:
                     view.reset()
 
     def close(self) -> None:

@@ -6,8 +6,6 @@ deleted. Digests are keyed (HMAC) by `views.key` beside the file, so that a snap
 `replay verify` compares snapshots with the log itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import os

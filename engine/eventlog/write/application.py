@@ -10,8 +10,6 @@ takes events that another node decided. Everything after the commit is synchrono
 pump, callers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

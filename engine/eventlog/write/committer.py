@@ -4,8 +4,6 @@
 committer (engine/raft/node.py). Does not know: what events mean, who waits for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol

@@ -3,8 +3,6 @@
 Owns: the thresholds for both. Does not know: the contents of snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

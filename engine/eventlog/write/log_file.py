@@ -4,8 +4,6 @@ From time to time the pages of the write-ahead log are copied to the main file, 
 again. Does not know: what is written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -10,8 +10,6 @@ Commits and selections of one stream, which commands wait for, use two dedicated
 library's pool cache one compiled statement each, so every commit would compile its four statements again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sqlite3

@@ -3,8 +3,6 @@
 Owns: the components that the library uses, and the distinction between damage, problems of the disk, and bugs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import sys

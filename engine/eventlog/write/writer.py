@@ -3,8 +3,6 @@
 Does not know: how calls are decided, how a group becomes durable, what is published afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

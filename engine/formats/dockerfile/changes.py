@@ -3,8 +3,6 @@
 They are parsed and expanded by the frontend's own modules. Source: moby builder/dockerfile (BuildFromConfig).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

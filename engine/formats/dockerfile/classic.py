@@ -3,8 +3,6 @@
 Source: moby daemon/builder/dockerfile/builder.go, buildargs.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.values.ids import Digest

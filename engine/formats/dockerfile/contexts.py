@@ -3,8 +3,6 @@
 Methods that are generators yield questions to the caller (interface.py). Source: BuildKit's frontend/dockerui.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any
@@ -91,7 +89,7 @@ class Contexts:
 
     # -- the main context and the Dockerfile ---------------------------------------------------------------------------
 
-    def open(self) -> Generator[Question, Any, None]:
+    def open(self) -> Generator[Question, Any]:
         """Determine the kind of the main context.
 
         That is local files, a git repository, a file behind a URL, or the result of another build.
@@ -119,7 +117,7 @@ class Contexts:
         if "dockerfilekey" in self._options:
             self._dockerfile = None
 
-    def _open_url(self, address: str) -> Generator[Question, Any, None]:
+    def _open_url(self, address: str) -> Generator[Question, Any]:
         # An archive is unpacked; any other file is the Dockerfile itself.
         source = Source(identifier=address, attributes={"http.filename": "context"})
         fetched = _source(source, "[internal] load remote build context")

@@ -4,8 +4,6 @@ An instruction adds steps to the graph, changes the image's configuration, and a
 run.py, ADD and COPY are in transfer.py. Source: BuildKit's frontend/dockerfile/dockerfile2llb/convert.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 

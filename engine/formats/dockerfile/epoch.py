@@ -3,8 +3,6 @@
 It is a time, or the name of a source with a time: the main context, a named one, or a stage with a single ADD.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The frontend's interface for the engine: takes options, yields questions, and returns a graph for each platform."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any, TypeVar
 

@@ -3,8 +3,6 @@
 Source: BuildKit's frontend/dockerfile/dfgitutil and util/gitutil.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from urllib.parse import SplitResult, parse_qs, urlsplit
 

@@ -1,7 +1,5 @@
 """The configuration of an image while instructions change it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """What all instructions need while they are applied to their stage: expansion, names, warnings and the history."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -5,8 +5,6 @@ the `Outcome`. If a question fails, the caller throws the error into the generat
 frontend can add the line of the Dockerfile. `drive` in this module shows the loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """The attributes of BuildKit's frontend `dockerfile.v0` as values. Source: BuildKit's frontend/dockerui."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 from typing import TypeVar

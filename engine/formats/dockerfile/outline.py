@@ -3,8 +3,6 @@
 Source: BuildKit's frontend/subrequests. Each result is metadata: `result.json`, `result.txt`, `version`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Mapping, Sequence

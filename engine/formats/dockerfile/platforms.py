@@ -1,7 +1,5 @@
 """Platforms in the frontend: parsed as in containerd, and formatted for names and arguments."""
 
-from __future__ import annotations
-
 from urllib.parse import unquote
 
 import msgspec

@@ -1,7 +1,5 @@
 """The ports of EXPOSE. An address or a host port has no effect there, but is accepted."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

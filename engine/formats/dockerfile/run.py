@@ -1,7 +1,5 @@
 """RUN: a process in the stage's tree, with its mounts."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

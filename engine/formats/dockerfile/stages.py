@@ -4,8 +4,6 @@
 stage without a name and instructions. Source: BuildKit's frontend/dockerfile/dockerfile2llb/convert.go.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
@@ -415,7 +413,7 @@ class Conversion:
         state.total += len(commands)
         return any(command.sources for command in commands)
 
-    def _resolve_bases(self, needed: Mapping[StageState, None]) -> Generator[Question, Any, None]:
+    def _resolve_bases(self, needed: Mapping[StageState, None]) -> Generator[Question, Any]:
         """Request all images in one question, so that they are looked up concurrently."""
         queries: dict[StageState, ImageQuery] = {}
         for state in self.stages:

@@ -4,8 +4,6 @@ A vertex's digest covers those of its inputs, so a vertex can only be created wh
 context is final only after the last COPY, when all requested files are known. `LazyTree` represents it until then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec

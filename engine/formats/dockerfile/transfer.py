@@ -1,7 +1,5 @@
 """ADD and COPY: files from the context, other stages, images and heredocs; for ADD also from URLs and git."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from urllib.parse import unquote, urlsplit
 

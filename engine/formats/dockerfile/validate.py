@@ -1,7 +1,5 @@
 """Rules for the whole file, checked before the conversion."""
 
-from __future__ import annotations
-
 from engine.aggregates.values.image import reference as references
 from engine.formats.dockerfile.stages import Conversion
 from engine.formats.dockerfile.syntax import lint

@@ -6,8 +6,6 @@ which the solver relies. Does not know how an operation is executed, and the par
 A vertex has numbered outputs. `Graph.result` is the result of the graph; None is an empty tree.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Owns the rules of moby/patternmatcher: a later pattern has priority, `!` include
 and a matching folder includes its contents. Patterns use RE2, and their number and size are limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec

@@ -11,8 +11,6 @@ If a step runs again and creates the same files, steps that copy them therefore 
 operation reads, and which of its fields count. Does not know how digests of files are computed, and where results are.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NewType

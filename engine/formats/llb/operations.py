@@ -4,8 +4,6 @@ Source: moby/buildkit solver/pb/ops.proto. Mounts, copies etc. refer to the inpu
 none. Times are UTC nanoseconds, modes are Unix permissions; -1 keeps both unchanged.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 

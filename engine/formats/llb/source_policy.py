@@ -4,8 +4,6 @@ Of the rules that allow or deny a source, the last one counts. After a conversio
 Source: moby/buildkit sourcepolicy.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple

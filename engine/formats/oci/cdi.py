@@ -3,8 +3,6 @@
 Source: github.com/cncf-tags/container-device-interface, SPEC.md and pkg/cdi/container-edits.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 

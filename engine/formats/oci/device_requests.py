@@ -6,8 +6,6 @@ in environment variables.
 Source: moby daemon/devices.go, devices_nvidia_linux.go, devices_amd_linux.go, cdi.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Adds a container's own range of ids, and the mappings of its `idmap` binds, to a spec (docs/guides/ids.md). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """`linux.resources`: converts Docker's limits to those of the OCI specification."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Source: moby profiles/seccomp (the format, and the meaning of includes and exclu
 refused, because this engine has no agent for notifications.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 from typing import Annotated, Any

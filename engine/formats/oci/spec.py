@@ -4,8 +4,6 @@ Owns Docker's defaults: mounts, masked paths, capabilities, devices, namespaces.
 Does not access the host: the caller passes in users, devices and namespaces of other containers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

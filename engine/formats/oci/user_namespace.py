@@ -4,8 +4,6 @@ The kernel lets a user namespace mount proc, sysfs, mqueue and cgroup only for n
 it create device nodes. The host's are bound instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

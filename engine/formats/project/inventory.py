@@ -4,8 +4,6 @@ An inventory has one entry for each source, by its real path. Entries can lie in
 innermost entry that contains it, so every file that a container can reach has exactly one entry.
 """
 
-from __future__ import annotations
-
 import enum
 import posixpath
 from collections.abc import Iterator, Mapping

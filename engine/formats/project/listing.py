@@ -1,7 +1,5 @@
 """Puts an inventory into words, for all commands that save a project."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.formats.project.inventory import Category, Entry, Inventory, Method, Purpose

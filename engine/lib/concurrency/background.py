@@ -1,7 +1,5 @@
 """Background tasks that last as long as a block."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 

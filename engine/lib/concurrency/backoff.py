@@ -4,8 +4,6 @@ A step is *stuck* if it still fails a minute after its first failure. The code t
 for it, so whoever starts the work names a listener with `reporting_to`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

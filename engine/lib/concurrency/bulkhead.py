@@ -7,8 +7,6 @@ as long as the engine, works inside a bulkhead. An unexpected error is logged wi
 Do not use it for the log's writer: an engine that cannot write its log must end.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator

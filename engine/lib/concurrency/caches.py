@@ -1,7 +1,5 @@
 """Caches that are bounded in bytes. A key or a value that comes from outside can have megabytes."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections import OrderedDict

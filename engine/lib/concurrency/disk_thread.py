@@ -4,8 +4,6 @@ On a busy or frozen disk even these wait for the file system's journal, so they 
 (tests/support/servers/loop_io.py checks that). Long work, such as an fsync or a copy, has other threads or a worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import ParamSpec, TypeVar

@@ -3,8 +3,6 @@
 Unexpected errors are logged. They end neither the reactor nor the engine.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ Data that a client makes the engine keep, such as an unfinished request, is char
 quota loses its own connections and requests. When the listener as a whole is full, the client that holds most loses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import socket

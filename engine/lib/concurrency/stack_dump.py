@@ -6,8 +6,6 @@ loop, nothing is written until the call returns.
 Source: moby daemon/debugtrap_unix.go, which also writes goroutines to the exec root.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Waiting for changes, for loops that compare a whole state instead of handling each event; and for other tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """Durations as Go parses and prints them (`time.ParseDuration`), and as Docker shows them to people (go-units)."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from engine.lib.clock import SECOND_NS

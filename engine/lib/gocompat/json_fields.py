@@ -1,7 +1,5 @@
 """Builds JSON objects as Go's encoder does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Matches decoded JSON with a Struct as Go's decoder does: keys in any case, and `null` as a zero value. Pure."""
 
-from __future__ import annotations
-
 import functools
 import types
 import typing

@@ -4,8 +4,6 @@ The time is limited by the product of the lengths: after a mismatch, only the la
 only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 ANY_NUMBER = None

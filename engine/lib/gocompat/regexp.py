@@ -9,8 +9,6 @@ surrogates, which RE2's own interface for `str` refuses. Expressions that client
 regexp_limits.py.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any

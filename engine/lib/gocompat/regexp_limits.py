@@ -3,8 +3,6 @@
 RE2 matches in a time that is linear in the text, but also in the size of the expression. Both are limited here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from engine.lib.gocompat.regexp import Pattern, PatternError, PatternTooLargeError

@@ -1,7 +1,5 @@
 """RFC 3339 times with nine digits of fraction, always UTC, so that they can be compared as text."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from engine.lib.clock import SECOND_NS

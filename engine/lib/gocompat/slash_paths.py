@@ -1,7 +1,5 @@
 """Slash-separated paths, as in Go's package `path`."""
 
-from __future__ import annotations
-
 import posixpath
 
 

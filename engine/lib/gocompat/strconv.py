@@ -1,7 +1,5 @@
 """Parses booleans and integers as Go's `strconv` does. Errors are ValueError with Go's message, which clients see."""
 
-from __future__ import annotations
-
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.text import quoted
 

@@ -1,7 +1,5 @@
 """The functions that every Go template has. They raise TypeError or ValueError. Source: Go's text/template, fmt."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import operator

@@ -5,8 +5,6 @@ Supported: text, `{{ }}` with trim markers, fields, methods, functions, pipes, p
 A template's size, depth and work are limited. Pure.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections import ChainMap

@@ -1,7 +1,5 @@
 """Text as Go parses and prints it, where a Dockerfile or an error message depends on the details."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterable, Sequence
 

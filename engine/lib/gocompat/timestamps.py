@@ -4,8 +4,6 @@ A time without a zone is UTC. Source: moby daemon/internal/timestamp (GetTimesta
 time.ParseDuration.
 """
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime
 

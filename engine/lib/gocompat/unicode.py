@@ -1,7 +1,5 @@
 """Text that is not valid Unicode, as Go's encoding/json treats it: it becomes U+FFFD."""
 
-from __future__ import annotations
-
 _HIGH = frozenset(f"{d}{digit}" for d in "dD" for digit in "89abAB")
 _LOW = frozenset(f"{d}{digit}" for d in "dD" for digit in "cdefCDEF")
 _HEX_DIGITS = "0123456789abcdefABCDEF"

@@ -1,7 +1,5 @@
 """Sizes as Docker parses and prints them. Source: docker/go-units."""
 
-from __future__ import annotations
-
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.strconv import INT64_MAX
 

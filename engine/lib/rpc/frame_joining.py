@@ -5,8 +5,6 @@ for a frame of any size, this loop less than 1 µs. Flow control counts only byt
 Source: RFC 9113, 4.1 and 6.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 _HEAD_BYTES = 9

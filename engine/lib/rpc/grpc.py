@@ -4,8 +4,6 @@ Owns both sides: a server with a table of methods, and a client. Messages are by
 decodes them. Source: grpc/grpc doc/PROTOCOL-HTTP2.md.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

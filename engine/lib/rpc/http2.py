@@ -5,8 +5,6 @@ stream: the stream's window is returned when its data was read, the connection's
 unread. Only this module imports the `h2` library. Does not know what is sent.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -243,7 +241,7 @@ class Connection:
                 nursery.start_soon(self._write, name="http2 writer")
                 task_status.started()
                 await self._read(nursery)
-            except (trio.BrokenResourceError, trio.ClosedResourceError, h2.exceptions.ProtocolError, ValueError):
+            except trio.BrokenResourceError, trio.ClosedResourceError, h2.exceptions.ProtocolError, ValueError:
                 pass
             finally:
                 self._close()
@@ -356,7 +354,7 @@ class Connection:
                 self._frames_taken.notify()
                 if data:  # inside another connection it would be an empty message, which ends BuildKit's sessions.
                     await self._transport.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             self._close()
 
     def _close(self) -> None:

@@ -3,8 +3,6 @@
 Owns the limit on the number of elements: the library has none, and two bytes of input can cost it a hundred of memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, TypeVar
 

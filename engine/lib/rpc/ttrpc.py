@@ -4,8 +4,6 @@ Source: containerd/ttrpc PROTOCOL.md; containerd/nri pkg/net/multiplex. A chunk 
 channel is a stream of ttrpc frames.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 from collections.abc import Callable, Iterator

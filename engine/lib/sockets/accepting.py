@@ -1,7 +1,5 @@
 """Accepts connections as long as a listener exists. The failure of one connection does not affect others."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

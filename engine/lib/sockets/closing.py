@@ -1,7 +1,5 @@
 """Ends a connection in an orderly way, or with a reset that tells the client that its stream is incomplete."""
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

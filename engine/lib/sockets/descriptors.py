@@ -4,8 +4,6 @@ The kernel closes unwanted descriptors in the thread that reads or closes the co
 socket with SO_LINGER and unsent data stops that thread for as long as the client likes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The connections of the engine's HTTP clients: httpcore's network interface on trio, with `TlsStream` for TLS."""
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import ssl

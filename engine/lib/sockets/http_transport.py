@@ -4,8 +4,6 @@ httpx's own transport cannot be given a network backend, so it would run TLS han
 the same pools of httpcore with `NetworkBackend`, and chooses proxies by Docker's rules.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Sequence
@@ -130,7 +128,7 @@ def _proxy(url: str) -> httpcore.Proxy:
     """Parse a proxy's URL. The error does not quote it, because it may contain a password."""
     try:
         proxy = httpx.Proxy(url)
-    except (ValueError, httpx.InvalidURL):
+    except ValueError, httpx.InvalidURL:
         raise httpx.ProxyError("the address of the proxy is invalid") from None
     if proxy.url.scheme not in ("http", "https"):
         raise httpx.ProxyError(f"a proxy with the scheme {proxy.url.scheme} is not supported")

@@ -1,7 +1,5 @@
 """Socket options for a host that has several addresses, or changing ones. Source: ip(7), RFC 3542."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Reads SO_PEERGROUPS. Python's `getsockopt` returns at most 1,024 bytes, which are only 256 groups."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -3,8 +3,6 @@
 Source: golang.org/x/net/http/httpproxy.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 from contextlib import suppress

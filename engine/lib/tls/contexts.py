@@ -1,7 +1,5 @@
 """TLS contexts for connections to other programs."""
 
-from __future__ import annotations
-
 import ssl
 
 

@@ -8,8 +8,6 @@ Each host gets one thread at a time. Four kinds have separate limits: incoming a
 So strangers do not delay a pull, and a registry does not delay a swarm.
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from typing import Any

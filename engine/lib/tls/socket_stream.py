@@ -7,8 +7,6 @@ OpenSSL gets one record in each turn, and never the socket. It reads on until a 
 keep it in one call with records that have none, such as changes of keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -91,7 +89,7 @@ class TlsSocket(trio.abc.Stream):
                     return self._tls.read(min(max_bytes or RECORD_BYTES, RECORD_BYTES))
                 except ssl.SSLWantReadError:
                     pass
-                except (EOFError, ssl.SSLZeroReturnError):
+                except EOFError, ssl.SSLZeroReturnError:
                     return b""
         raise trio.BrokenResourceError("the peer asks for new keys too often")
 

@@ -3,8 +3,6 @@
 Use this instead of `trio.SSLStream`, which runs the handshake on the event loop (see handshakes.py for the danger).
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 

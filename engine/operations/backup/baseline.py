@@ -5,8 +5,6 @@ Nothing in that folder shows that the data is absent. If its backups succeeded, 
 those that have the data.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ killed, the engine removes the snapshot and records the backup as failed. The sn
 base of the next, which then copies only the files that have changed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -273,7 +271,7 @@ class BackupRuns:
             before = store.log.state(UPGRADE, project)
             try:
                 await self._take_once(project, request, run, emit, cause)
-            except (Rejected, DriverError):
+            except Rejected, DriverError:
                 if store.log.state(UPGRADE, project) == before:
                     raise
             else:

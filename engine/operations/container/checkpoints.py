@@ -1,7 +1,5 @@
 """Checkpoints of containers, in experimental mode. Source: moby daemon/checkpoint.go."""
 
-from __future__ import annotations
-
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.checkpoints import exists_already

@@ -1,7 +1,5 @@
 """`docker network connect` and `disconnect`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 

@@ -3,8 +3,6 @@
 Source: moby daemon/attach.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import trio

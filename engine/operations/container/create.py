@@ -4,8 +4,6 @@ It finds the image, plans the container, encrypts its secrets, and records it to
 This module owns the order of these steps. planning/container/create.py makes the plan without I/O.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -274,6 +272,6 @@ class CreateOperations:
 async def _key_erased_on_failure(vault: Vault, container_id: ContainerID) -> AsyncIterator[None]:
     try:
         yield
-    except (Rejected, DriverError):
+    except Rejected, DriverError:
         await vault.erase(f"container:{container_id}")
         raise

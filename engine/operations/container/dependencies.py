@@ -1,7 +1,5 @@
 """Waits for the conditions of Compose's `depends_on` before an undo or a rollback starts a container."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Execs: additional processes in running containers. Source: moby daemon/exec.go."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The files of a container: `docker cp`, `diff` and `export`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from typing import cast

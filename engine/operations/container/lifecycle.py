@@ -4,8 +4,6 @@ An operation appends its request to the log, then waits for the outcome. A calle
 not the operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """`docker logs`: reads what a container has written, and follows what it writes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 

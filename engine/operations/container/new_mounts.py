@@ -1,7 +1,5 @@
 """Checks the mounts of a new container, and creates the volumes that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A note is an event like any other (docs/internals/decisions/0007-notes.md). It n
 container was removed meanwhile, and not if the disk is full.
 """
 
-from __future__ import annotations
-
 import logging
 
 from engine.aggregates.container.commands import NoteContainer

@@ -1,7 +1,5 @@
 """`docker container prune`."""
 
-from __future__ import annotations
-
 import trio
 
 from engine.aggregates.decider import Cause

@@ -4,8 +4,6 @@ The first client starts the interval at once; without clients nothing is measure
 does not delay others. Source: moby daemon/stats/collector.go, daemon/stats.go.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 It is reported as a condition (an entry in the engine's list of current problems), and as an event for `replay why`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence

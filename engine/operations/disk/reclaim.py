@@ -3,8 +3,6 @@
 It deletes data such as the build cache and rotated log files, in the order in which `FreeingStep` lists them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Warns in advance of named volumes that `docker undo` could not restore after a removal, such as large ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads the free space of the data root at intervals, for all parts that react to it."""
 
-from __future__ import annotations
-
 import trio
 
 from engine.config.disk import DiskConfig

@@ -3,8 +3,6 @@
 The images reactor discards the content. Source: moby daemon/images/image_delete.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial

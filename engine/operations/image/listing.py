@@ -1,7 +1,5 @@
 """`docker images`: selects images by filters. Source: moby daemon/images/images.go."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from engine.aggregates.image.image import FAILED_STEP, ImageState, ImageStatus

@@ -5,8 +5,6 @@ lock is held from choosing a local network's subnet until that network is record
 configuration network (`--config-only`) is not removed while another local network starts to use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Checks that each bind source of a project is still the one that its container has."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Sequence
 from contextlib import suppress

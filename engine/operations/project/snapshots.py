@@ -1,7 +1,5 @@
 """Takes the snapshot of a whole Compose project, for `docker backup` and `docker snapshot --project`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.decider import Cause

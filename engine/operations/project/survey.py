@@ -4,8 +4,6 @@ This changes nothing. It has two steps, because `docker upgrade` needs the entri
 slow part: whether each can really be saved and restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The modules for those objects are imported at their first use, so that an engine
 swarm's aggregates and planners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 If a network that a container names belongs to the swarm, the container gets its address from a manager.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 from msgspec.structs import replace

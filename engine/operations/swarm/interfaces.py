@@ -1,7 +1,5 @@
 """The interfaces through which operations use the swarm. They are implemented in engine/swarm/."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar

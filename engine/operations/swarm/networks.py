@@ -1,7 +1,5 @@
 """Creates, finds and removes the swarm's networks, on a manager."""
 
-from __future__ import annotations
-
 import trio
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The registry options for a service's image. They are not in services.py, which only a manager imports."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.drivers.interfaces.registry import Credentials

@@ -1,7 +1,5 @@
 """Creates, lists, updates and removes secrets and configs, on a manager."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Generic, TypeVar

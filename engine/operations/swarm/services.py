@@ -3,8 +3,6 @@
 Source: moby daemon/cluster/services.go, tasks.go, filters.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Creates, lists, updates and removes cluster volumes, on a manager."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 Their files must exist, and the host must be able to run them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 

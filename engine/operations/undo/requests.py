@@ -3,8 +3,6 @@
 A restore is checked first, and then recorded in one transaction. It is completed in the background, also after a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -296,7 +294,7 @@ class UndoOperations:
             await remover.remove(successors, cause)
             complete = with_users(kept_now())
             return _Replacement(complete, replaced, await self._restore(complete, cause, credentials, dry_run=False))
-        except (Rejected, DriverError):
+        except Rejected, DriverError:
             if records := kept_now():
                 await self._restore(selection_of(records, store.views), cause, credentials, dry_run=False)
                 await self._wait_for(records)

@@ -4,8 +4,6 @@ A newer object may have taken the name of an object that is to be restored. This
 the same operations as a client's request to remove it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

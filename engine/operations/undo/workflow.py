@@ -3,8 +3,6 @@
 The limits are on age, number and disk space. reactors/kept_files.py deletes the files of discarded objects.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

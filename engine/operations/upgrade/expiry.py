@@ -1,7 +1,5 @@
 """Drops old upgrades, which then can no longer be rolled back, and removes snapshots that have expired."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial

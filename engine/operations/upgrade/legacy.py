@@ -3,8 +3,6 @@
 The old format is in aggregates/legacy_deployments.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import asdict

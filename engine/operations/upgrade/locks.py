@@ -4,8 +4,6 @@ A lock exists only in memory, and lasts as long as the request that has taken it
 many minutes, so the client also sends heartbeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 planning/upgrade/check.py uses the observations to decide whether the project works after an upgrade or a rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Plans a run of `docker upgrade`: collects the facts for planning/upgrade/plan.py, and makes all checks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Records how a person has run `docker upgrade`, so that `docker upgrade --all` can repeat it."""
 
-from __future__ import annotations
-
 from engine.aggregates.catalog import TIMER
 from engine.aggregates.decider import Cause
 from engine.aggregates.timer import DIGEST_KEY_OWNER, UPGRADES, RecordUpgrade, UpgradeRecord

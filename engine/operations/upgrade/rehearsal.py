@@ -3,8 +3,6 @@
 This is done before an upgrade begins (unless it has `--no-rollback`), and before `docker rollback` reverts one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -7,8 +7,6 @@ the newer containers are removed and before the older ones are restored, so that
 version on the other version's data.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 rollback_workflow.py performs the rollback itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A request only begins the upgrade; workflow.py performs it. The request then rel
 "run `compose up`", to the client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Sessions exist only in memory. If the log has an upgrade in progress but there i
 restarted in the middle, and the upgrade has failed. It is then normally rolled back.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Asks registries for the digests of a project's tags, and moves those tags on this host."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import NamedTuple

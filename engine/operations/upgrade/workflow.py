@@ -4,8 +4,6 @@ The client runs the commands of Compose (sessions.py). An upgrade is never resum
 early, the upgrade has failed. A rollback is resumed until it has ended (rollback_workflow.py).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Creates, finds, lists and removes the volumes of this node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 

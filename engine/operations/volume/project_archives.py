@@ -4,8 +4,6 @@ The archive has `project.json`, the directories `volumes/NAME` and `folders/NUMB
 has no other way to tell a complete archive from one that was cut off between two files.
 """
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping
 from contextlib import aclosing
@@ -67,7 +65,7 @@ class ProjectArchives:
         self._store = store
         self._snapshots = snapshots
 
-    async def export(self, project: str, name: str) -> AsyncGenerator[bytes, None]:
+    async def export(self, project: str, name: str) -> AsyncGenerator[bytes]:
         """Yield a tar archive of the snapshot `name`, which must have been taken of the whole project (`--project`)."""
         view = self._store.views.snapshots
         records = filter(None, (state.spec.project for state in view.matching(f"@{name}")))

@@ -3,8 +3,6 @@
 This module has only the steps in which they differ. `SnapshotOperations.restore` runs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -5,8 +5,6 @@ stored under a random id, not under the volume's name, because a new volume can 
 erased.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 

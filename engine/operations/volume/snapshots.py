@@ -5,8 +5,6 @@ by the event log, and so survive a crash: putting restored files in place, delet
 failure (reactors/volume/snapshots.py).
 """
 
-from __future__ import annotations
-
 import logging
 import posixpath
 import tarfile
@@ -225,7 +223,7 @@ class SnapshotOperations:
             if isinstance(found, SingleFile) and (problem := await self.find_companion(found)):
                 raise Rejected(Reason.CONFLICT, f"file {found.name} cannot have snapshots: {problem}")
 
-    async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
+    async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes]:
         """Yield a line of JSON for each file that has changed since a snapshot."""
         if isinstance(data := snapshot.data, Volume):
             check_own_files(self._store.views.volumes.find(data.name))
@@ -473,7 +471,7 @@ class SnapshotOperations:
             await self._swap([request], {}, cause, volume)
             await self._wait_for_swaps([reference])
 
-    async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes, None]:
+    async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes]:
         """Yield a tar archive of snapshots. Each key of `snapshots` names that snapshot's directory in the archive.
 
         `last` is an encoded tar entry to append after them. If a snapshot is removed during the export, files may be

@@ -3,8 +3,6 @@
 Source: moby/buildkit cache/manager.go (prune), moby daemon/internal/builder-next/worker/gc.go (the default policy).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec

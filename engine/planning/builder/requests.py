@@ -1,7 +1,5 @@
 """The parameters of a build, apart from the build context."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -5,8 +5,6 @@ aggregate.
 Does not know: HTTP, the kernel, keys, the log. The caller passes in names and ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Converts detach keys such as `ctrl-p,ctrl-q` to the bytes that a terminal sends. Source: moby/term ascii.go."""
 
-from __future__ import annotations
-
 from engine.lib.errors import Reason, Rejected
 
 DEFAULT_KEYS = b"\x10\x11"

@@ -3,8 +3,6 @@
 Log collectors, for example, mount that directory and expect the logs of containers in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 

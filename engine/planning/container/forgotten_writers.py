@@ -7,8 +7,6 @@ A replacement with another image counts as a writer even without a shared mount,
 database over the network.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

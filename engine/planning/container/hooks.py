@@ -6,8 +6,6 @@ service is the container in the hook's `VolumesFrom`, whose files it gets, whate
 Source: docker/compose pkg/compose/pre_start.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

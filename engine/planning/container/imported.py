@@ -1,7 +1,5 @@
 """The extra state of a container that is imported from Docker, such as its creation time and last exit. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Finds the labels of a new container that would have no effect. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from engine.aggregates.values.container.compose import is_one_off

@@ -3,8 +3,6 @@
 While a port is held, new connections to it wait for a restart or a replacement, instead of being refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from engine.aggregates.container.commands import ReportPortsHeld

@@ -1,7 +1,5 @@
 """Random names for containers: an adjective, and a person from the history, science or literature of the sea."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 ADJECTIVES = (

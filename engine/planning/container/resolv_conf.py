@@ -3,8 +3,6 @@
 The container may edit the file, so the engine keeps the digest of what it has generated in a second file, as moby does.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

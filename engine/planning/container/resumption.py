@@ -4,8 +4,6 @@ Running containers are stopped for that, and most are started again afterwards. 
 cannot safely be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

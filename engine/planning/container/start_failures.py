@@ -1,7 +1,5 @@
 """Decides whether a failed start is worth another attempt. Pure."""
 
-from __future__ import annotations
-
 from engine.lib.errors import DriverError, ErrorKind, Rejected, ResourceUnavailableError
 
 

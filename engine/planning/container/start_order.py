@@ -4,8 +4,6 @@ Dependencies come from Compose's `depends_on`, from `--volumes-from`, and from s
 first two can form a cycle, because the others name a container by the id that it had before this one was created.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The status of a container in Docker's terms."""
 
-from __future__ import annotations
-
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.health import HealthStatus

@@ -1,7 +1,5 @@
 """Decides whether and when to restart a container that is unhealthy or has lost its network. Pure."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.container.automatic import earlier_unhealthy_restarts, failing_since, is_left_unhealthy

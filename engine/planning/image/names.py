@@ -3,8 +3,6 @@
 They are planned from the projection, so the caller holds `ImageRegistrar.names_lock` until they are committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Combines the two parameters `image` and `tag` of requests into one reference, by the rules of each request."""
 
-from __future__ import annotations
-
 from engine.aggregates.values.ids import SHA256_DIGEST
 from engine.aggregates.values.image.reference import TAG, Reference, parse
 from engine.lib.errors import Reason, Rejected

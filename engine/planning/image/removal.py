@@ -3,8 +3,6 @@
 Pure. Owns the conflicts and their messages. Source: moby daemon/images/image_delete.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

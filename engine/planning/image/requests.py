@@ -1,7 +1,5 @@
 """Requests about images: one value for each verb, passed from the route to the reactor that performs it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.ids import Digest

@@ -4,8 +4,6 @@ An image can be stored twice: as unpacked layers, and as the blobs that a push o
 docs/internals/decisions/0013-sizes-on-disk.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Pure. Source: moby daemon/libnetwork/network.go (validateConfiguration, applyConfigurationTo).
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.aggregates.network.network import NetworkSettings

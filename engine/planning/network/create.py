@@ -4,8 +4,6 @@ Owns the checks over all networks, and the defaults from the engine's configurat
 the log. The caller passes in the destinations of the host's routes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

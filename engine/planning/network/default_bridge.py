@@ -6,8 +6,6 @@ no option sets stays as it was at the last start, as an existing docker0 keeps i
 Source: moby daemon/daemon_unix.go (initBridgeDriver, getDefaultBridgeIPAMConf, selectBIP).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Chooses a subnet for a network that overlaps as little as possible with the host's routes and name servers. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby

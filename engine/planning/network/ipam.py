@@ -4,8 +4,6 @@ The error messages are moby's. Source: moby api/types/network (`ValidateIPAM`), 
 libnetwork/ipams/defaultipam.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """The request for a new network, as clients send it and as a node makes it for its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 `_category` has the rules, in the order of the table in docs/reference/project-data.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides which backups are concerned when the engine creates the missing source of a bind mount. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from engine.aggregates.backup import BackupState, ReportFolderMissing, ServiceMount

@@ -1,7 +1,5 @@
 """Lists the mounts of a Compose project, from its containers and from its Compose file. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ a container that binds `/srv/data/media` would then mount that folder. So each s
 and the next one is compared with that.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Says why an upgrade or a backup cannot save the data of a project, and what the user can do. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from engine.aggregates.values.labels import SNAPSHOT_LABEL

@@ -1,7 +1,5 @@
 """The services of a Compose file, as the clients of upgrades and backups describe them."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -3,8 +3,6 @@
 The docker CLI drops `security_opt` from a stack file, and a service's spec has no field for these options.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.container.egress_rules import check_egress, check_egress_network
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.labels import PREFIX

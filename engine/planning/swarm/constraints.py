@@ -3,8 +3,6 @@
 Source: swarmkit manager/constraint/constraint.go, manager/scheduler/filter.go.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.swarm.node import NodeState, NodeStatus
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.network.subnet import overlap

@@ -3,8 +3,6 @@
 Source, also of the messages: moby daemon/cluster/listen_addr.go, listen_addr_linux.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import ipaddress
@@ -240,7 +238,7 @@ def is_address(text: str) -> bool:
     try:
         host, _ = split_address(text, PORT)
         ipaddress.ip_address(host)
-    except (Rejected, ValueError):
+    except Rejected, ValueError:
         return False
     return regexp.fullmatch(r"[!-~]{1,80}", text) is not None  # the zone of an IPv6 address may be any text
 

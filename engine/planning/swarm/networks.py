@@ -3,8 +3,6 @@
 Messages are those of swarmkit manager/controlapi/network.go.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 

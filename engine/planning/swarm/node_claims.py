@@ -3,8 +3,6 @@
 A worker is not trusted. It must neither break `docker node ls` nor take an identity that belongs to another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

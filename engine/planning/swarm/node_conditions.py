@@ -3,8 +3,6 @@
 See docs/reference/monitoring.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

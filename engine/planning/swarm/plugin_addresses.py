@@ -5,8 +5,6 @@ service and attachment, and the allocator hands out only granted addresses. Befo
 planner marks it as withdrawn. Plans run one at a time, so none can hand out an address that is being released.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple

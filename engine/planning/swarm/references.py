@@ -4,8 +4,6 @@ The manager that gets a request checks them, and the leader again in the order o
 Messages are those of swarmkit manager/controlapi.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """How many tasks a service has and should have, and which of its slots lack one. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Messages are those of swarmkit manager/controlapi/service.go and moby daemon/cluster/convert.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Fills in templates such as `{{.Node.Hostname}}` for one task. Source: swarmkit template/."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Plans the creation and the end of cluster volumes. Messages are those of swarmkit manager/controlapi/volume.go."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Gives cluster volumes to tasks (docs/internals/design/cluster-volumes.md)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Predicts which volumes `docker undo` could not restore after a removal. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName

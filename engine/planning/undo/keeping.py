@@ -3,8 +3,6 @@
 The functions return the commands to add to the removal's transaction: one, or none if undo does not apply.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 There are limits on their age, their number and their total size, and a minimum of free disk space.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Groups removed objects by the command that removed them, and finds those that a user means. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple

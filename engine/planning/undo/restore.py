@@ -1,7 +1,5 @@
 """Plans the transaction with which `docker undo` restores removed objects. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 

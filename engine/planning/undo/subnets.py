@@ -3,8 +3,6 @@
 Subnets that the user had chosen are never changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

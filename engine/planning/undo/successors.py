@@ -1,7 +1,5 @@
 """Finds the objects that `docker undo --replace` removes, because they have taken the names of removed ones. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec

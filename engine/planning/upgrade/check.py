@@ -4,8 +4,6 @@ The same check judges the new version after `compose up`, the old one after a ro
 docs/reference/upgrades.md has the rules.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ once, so that is put back until the image is deployed. An image that has lost it
 registry has, is *set aside*: the project's record still leads to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from engine.aggregates.container.state import ContainerState

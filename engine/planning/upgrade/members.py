@@ -1,7 +1,5 @@
 """Records a project's containers and their condition before an upgrade, as the baseline for its check. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A message fits a phone's screen: the result, the few facts that explain it, what to do, and where to find the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Groups the services of a project into the parts that `docker upgrade` updates or leaves out together. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 

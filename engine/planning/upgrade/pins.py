@@ -3,8 +3,6 @@
 `docker upgrade` only tells of them. It never deploys another tag than the Compose file has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple

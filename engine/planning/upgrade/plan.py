@@ -3,8 +3,6 @@
 Services that dependencies or shared data connect form a part. A part is updated or left out as a whole.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple

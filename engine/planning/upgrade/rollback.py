@@ -3,8 +3,6 @@
 It also describes the rollback for the user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace

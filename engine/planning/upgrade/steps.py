@@ -3,8 +3,6 @@
 The plan is computed from the present state alone. After a crash, planning again gives the remaining steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import msgspec

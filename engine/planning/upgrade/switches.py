@@ -3,8 +3,6 @@
 The new version might run well on an empty database, so the check after the upgrade would not notice that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

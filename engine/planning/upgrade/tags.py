@@ -3,8 +3,6 @@
 `docker upgrade --min-age` uses this to skip images that are too new.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Chooses the upgrade that `docker rollback` takes back, and decides what must be kept for rollbacks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from engine.aggregates.decider import Command

@@ -1,7 +1,5 @@
 """What `docker upgrade` is to deploy, and which images the names in its Compose file stand for. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

@@ -8,8 +8,6 @@ drops a subscriber's messages after 100 ms.) `keep` moves messages from memory t
 store, all messages stay in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sqlite3

@@ -8,8 +8,6 @@ always right. An action without a change of state (attach, top, export) has its 
 (docs/internals/design/api.md).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple

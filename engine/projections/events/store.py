@@ -7,8 +7,6 @@ If the file is lost, the messages are rebuilt from the log, as with views.db. It
 rewritten as a whole, while this one only grows. All methods block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence

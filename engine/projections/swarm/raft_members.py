@@ -1,7 +1,5 @@
 """The numbers of all Raft members that a swarm has ever had, and the ids of the nodes that were removed."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.decider import Recorded

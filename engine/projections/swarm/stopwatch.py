@@ -6,8 +6,6 @@ moment. Its age counts from when this manager applied the event, or from the man
 No wait runs while there is no leader, so the stopwatch is paused while this manager knows of none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

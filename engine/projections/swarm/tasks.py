@@ -1,7 +1,5 @@
 """The tasks of a swarm, by service and by node, with the sums that the scheduler needs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -3,8 +3,6 @@
 Objects are found as in Docker: by full id, then by name, then by id prefix.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar

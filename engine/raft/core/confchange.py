@@ -4,8 +4,6 @@ If two configurations differ in one voter, any two of their majorities share a m
 Managers join, leave, are promoted and demoted one by one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from engine.raft.core.messages import NOBODY, Change, ChangeKind, Configuration

@@ -4,8 +4,6 @@ Owns: comparing entries with a leader's, and which of them were passed on for wr
 disks. Entries that are no longer in memory are read with `Past`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 

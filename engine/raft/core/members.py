@@ -4,8 +4,6 @@ Owns: the configuration, the progress of each member, and which entries, heartbe
 know: roles, terms and votes, and the effect of replies on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from engine.raft.core import quorum

@@ -4,8 +4,6 @@ Owns: entries, hard state, snapshots, and one struct for each kind of message, s
 the meaning of an entry's data.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NewType
 

@@ -15,8 +15,6 @@ Invariants:
 Source: etcd's Raft library, tracker/progress.go.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 

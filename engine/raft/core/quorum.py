@@ -1,7 +1,5 @@
 """Majorities. Pure functions of the voters and the data about each."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 

@@ -4,8 +4,6 @@ A leader that was paused does not know that it was replaced, so its own state ma
 when a read arrives, and replies with that index when a majority has responded to a later heartbeat.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

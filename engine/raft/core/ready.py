@@ -1,7 +1,5 @@
 """The values between the core and the node: options in, `Ready` out. Pure."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -28,8 +28,6 @@ If the disks of a majority go back, it may elect a leader that lacks committed e
 does not follow that leader (`diverged_at`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from engine.raft.core import quorum

@@ -5,8 +5,6 @@ with which a node can request one. Does not know: connections, and which nodes a
 ca/certificates.go, ca/config.go.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime
@@ -366,7 +364,7 @@ def is_for_key(certificate: bytes, key: bytes) -> bool:
     """Whether a certificate (PEM) can be read, and belongs to a private key."""
     try:
         return _has_key(x509.load_pem_x509_certificate(certificate), _load_private_key(key).public_key())
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         return False
 
 

@@ -5,8 +5,6 @@ checked, and need not be: a request has no secret, and a reply counts only if th
 Source: cloudflare/cfssl doc/api/endpoint_sign.txt, swarmkit ca/external.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from urllib.parse import urlsplit
 

@@ -6,8 +6,6 @@ If the attempt fails, they are dropped: Raft repeats those that are still valid.
 (`Directory`), and handling received messages (server.py).
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

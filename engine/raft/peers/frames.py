@@ -16,8 +16,6 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 receipts the other |
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping

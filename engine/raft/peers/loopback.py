@@ -1,7 +1,5 @@
 """A connection in memory, so that a manager's own node talks to it as any other node does."""
 
-from __future__ import annotations
-
 import trio
 
 from engine.raft.peers.frames import Frames

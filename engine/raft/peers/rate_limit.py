@@ -1,7 +1,5 @@
 """A token bucket for each of several clients."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 import trio

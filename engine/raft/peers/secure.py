@@ -4,8 +4,6 @@ Owns the deadline for connecting, and the check that the other side is a manager
 engine/drivers/interfaces/peers.py), the messages.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

@@ -4,8 +4,6 @@ Owns accepting connections, handshakes with their deadlines, and the limit for u
 permissions of nodes, which the handler checks.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable

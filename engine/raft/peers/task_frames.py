@@ -1,7 +1,5 @@
 """The messages about tasks, after the first frames `TasksHello`, `LogsRequest` and `LogsHello` (frames.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

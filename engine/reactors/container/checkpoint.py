@@ -1,7 +1,5 @@
 """Saves the processes of a container to a checkpoint, and reports the outcome."""
 
-from __future__ import annotations
-
 from engine.aggregates.container import commands as c
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container.checkpoint import Checkpoint

@@ -1,7 +1,5 @@
 """Looks up the devices of the host that a container asks for, by path or through a driver."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ In a restart loop, the first few exits are logged, and after that only those at 
 failing container cannot drown out other messages.
 """
 
-from __future__ import annotations
-
 import logging
 
 from engine.aggregates.container.lifecycle import Status

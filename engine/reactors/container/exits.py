@@ -4,8 +4,6 @@ The exits come from the supervisor, the separate process that is the parent of a
 journal until the engine has recorded that exit, so a crash of the engine cannot lose one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -11,8 +11,6 @@ year, so a long streak is normally written only each time it has doubled.
 Source: moby daemon/health.go.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

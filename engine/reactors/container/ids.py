@@ -5,8 +5,6 @@ There are two kinds. A container can have a private range of host ids for its us
 read no file and no state. See docs/guides/ids.md.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ This module gathers the inputs: it looks up the user, the devices and any namesp
 it decrypts the environment. Pure functions in engine/formats/oci then build the spec.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

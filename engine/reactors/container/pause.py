@@ -1,7 +1,5 @@
 """Pause and unpause: freezes containers according to the log, and reports errors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 

@@ -5,8 +5,6 @@ event and, when it starts, for every container. An effect's fields identify the 
 runs two equal effects at the same time.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.container.lifecycle import Status

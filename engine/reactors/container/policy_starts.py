@@ -5,8 +5,6 @@ Meanwhile the recorded status is RESTARTING, so the next engine continues after 
 then begins again, because the host may have been down.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from functools import partial

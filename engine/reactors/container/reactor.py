@@ -8,8 +8,6 @@ event is seen, and is lost in a crash. The ports of a removed `--link` are close
 crash when the next engine takes over the container. The event of a rename updates the container's DNS names.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

@@ -5,8 +5,6 @@ They win this race against dockerd, which is slow. So the container stays until 
 client waits for the removal or needs the name.
 """
 
-from __future__ import annotations
-
 import trio
 
 from engine.aggregates.catalog import CONTAINER

@@ -1,7 +1,5 @@
 """Removes a container: its read-write layer, its files, its anonymous volumes, its name."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ containers) is replaced. The containers are also stopped before the engine remov
 example for a return to Docker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ addresses and ports. The root file system and volumes remain for the next start,
 removed. Once the process runs, the cleanup is left to the handling of its exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Finds out for `ishmaeld doctor` whether a container can start. It needs no image, and records no event."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """Measures the phases of a start, so that `replay why` can say which one was slow."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import ParamSpec, TypeVar

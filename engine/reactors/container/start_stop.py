@@ -3,8 +3,6 @@
 These functions only record a request. The container reactor carries it out.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

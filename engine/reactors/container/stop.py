@@ -1,7 +1,5 @@
 """Stops and kills containers."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

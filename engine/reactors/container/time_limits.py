@@ -1,7 +1,5 @@
 """Enforces `--security-opt timeout`: stops a container whose run has lasted that long."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -6,8 +6,6 @@ the host's network. This module records the loss, and then treats the container 
 The time of a restart is computed from recorded states alone, so a pending restart survives a crash of the engine.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable

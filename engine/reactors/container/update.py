@@ -1,7 +1,5 @@
 """Updates running containers: applies new limits, and reports the outcome."""
 
-from __future__ import annotations
-
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.resource_rules import UPDATABLE, with_device_changes
 from engine.aggregates.container.state import with_resources

@@ -1,7 +1,5 @@
 """The attestations of an image: pulls them with their index, and reads their in-toto statements."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing
 from typing import TypeVar, cast

@@ -8,8 +8,6 @@ unfinished commits as failed, and their files are garbage-collected.
 Source: moby daemon/commit.go, image/image.go NewChildImage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

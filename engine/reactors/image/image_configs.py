@@ -5,8 +5,6 @@ configuration blob. Both the API and the reactors read it here. The caches never
 the content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 

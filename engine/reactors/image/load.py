@@ -5,8 +5,6 @@ event log. Blobs and layers that end up in no image are deleted, even if the loa
 layers kept for the next attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime
 

@@ -5,8 +5,6 @@ build uses the image, the recorded signatures are checked against the current po
 so `docker tag` or `docker load` cannot make an image look signed. See docs/guides/signed-images.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, suppress
 
@@ -126,7 +124,7 @@ class PolicyEnforcer:
 
     async def _statements(
         self, source: SignatureSource, digest: Digest, required: Signed, trusted_root: str
-    ) -> AsyncGenerator[Statement | str, None]:
+    ) -> AsyncGenerator[Statement | str]:
         """Yield the verifier's results. Keys come first, because they need no optional library."""
         verifier = self._signatures
         can_verify_keyless = required.has_identities

@@ -4,8 +4,6 @@ Source: moby api/pkg/progress, daemon/internal/streamformatter, api/types/jsonst
 `progress` is for clients that do not draw their own bars.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

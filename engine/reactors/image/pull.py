@@ -7,8 +7,6 @@ the blobs and layers are protected (holds.py), so that a concurrent `docker rmi`
 Source: moby daemon/internal/distribution/pull_v2.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

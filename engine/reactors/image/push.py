@@ -7,8 +7,6 @@ gets a manifest with compressed layers.
 Source: moby daemon/internal/distribution/push.go and push_v2.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

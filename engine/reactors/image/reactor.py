@@ -3,8 +3,6 @@
 It combines pull, push, load, commit, names, removal and collection, which share the same holds and downloads.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 

@@ -1,7 +1,5 @@
 """Records new images and their names in the event log. Apart from `docker undo`, nothing else adds images."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """Questions to registries, which change nothing in the engine."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -5,8 +5,6 @@ layer or blob stays on disk while an image, a container, a running operation or 
 it. It also stays while `docker undo` can restore its image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Writes images to an archive (`docker save`), and protects them from removal in the meantime."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 

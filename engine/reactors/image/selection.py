@@ -3,8 +3,6 @@
 Source: moby daemon/containerd/image_push.go and image_exporter.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

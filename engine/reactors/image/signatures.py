@@ -3,8 +3,6 @@
 Sources: sigstore/cosign specs/SIGNATURE_SPEC.md and BUNDLE_SPEC.md; OCI distribution-spec v1.1, "Listing Referrers".
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import cast
@@ -67,7 +65,7 @@ class SignatureSource:
         self._repository = replace(reference, tag="", digest="")
         self._credentials = credentials
 
-    async def batches(self, digest: Digest) -> AsyncGenerator[list[UnverifiedSignature], None]:
+    async def batches(self, digest: Digest) -> AsyncGenerator[list[UnverifiedSignature]]:
         """Yield the unverified signatures of an image digest, one list per signature manifest. Raises DriverError."""
         tag = digest.replace(":", "-")
         if batch := await self._signatures(await self._document(tag=f"{tag}.sig"), SIGNATURES_MAX):
@@ -105,7 +103,7 @@ class SignatureSource:
     async def _blob(self, digest: Digest) -> bytes:
         """Return a blob. Its digest proves nothing, so it is not compared."""
         content = bytearray()
-        source = cast("AsyncGenerator[bytes, None]", self._registry.blob(self._repository, digest, self._credentials))
+        source = cast("AsyncGenerator[bytes]", self._registry.blob(self._repository, digest, self._credentials))
         async with aclosing(source) as chunks:
             async for chunk in chunks:
                 content += chunk
@@ -117,5 +115,5 @@ class SignatureSource:
 def _decode(body: bytes) -> _Document:
     try:
         return bounded_json.decode_as(body, _Document)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return _Document()

@@ -1,7 +1,5 @@
 """Reads the content of a URL for an image (`docker import http://...`), with progress messages."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -25,7 +23,7 @@ async def fetched(registry: Registry, url: str, emit: Emit) -> AsyncIterator[Asy
             yield _counted(content, progress)
 
 
-async def _counted(content: WebContent, progress: Progress) -> AsyncGenerator[bytes, None]:
+async def _counted(content: WebContent, progress: Progress) -> AsyncGenerator[bytes]:
     done = 0
     async for chunk in content.chunks:
         yield chunk

@@ -5,8 +5,6 @@ network. If the configuration of `bridge` has changed at a later start, the netw
 connected to it.
 """
 
-from __future__ import annotations
-
 import logging
 
 from engine.aggregates.decider import Cause

@@ -8,8 +8,6 @@ If the plugin refused, the request had no effect either. After any other error, 
 unknown whether the plugin has granted or released anything.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -5,8 +5,6 @@ never has to reach a plugin: it only changes the log, and the release follows on
 the engine, existing grants are requested again from IPAM plugins that keep no state.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 

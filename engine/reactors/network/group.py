@@ -1,7 +1,5 @@
 """Starts the engine's network management, beginning with the default networks that the first containers need."""
 
-from __future__ import annotations
-
 import trio
 
 from engine.aggregates.catalog import GRANTS, NETWORK

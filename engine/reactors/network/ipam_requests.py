@@ -1,7 +1,5 @@
 """Gets the pools and addresses of one network from its IPAM plugin, on a node or on the cluster's leader."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import logging

@@ -4,8 +4,6 @@ One such connection is a `Join`. It has the interface name, the addresses, the r
 exits, `docker network connect` and recovery all use these functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 They are recorded in the node's own event log, like any other network.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 

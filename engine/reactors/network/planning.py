@@ -1,7 +1,5 @@
 """Reads what the planner of new networks must know about this host: its routes, drivers and plugins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import trio

@@ -5,8 +5,6 @@ and endpoints like built-in ones. An attempt that a crash has interrupted is und
 plugin protocol does not promise that calls are idempotent.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from functools import partial

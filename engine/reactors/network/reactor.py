@@ -1,7 +1,5 @@
 """Creates and removes bridges according to the log."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

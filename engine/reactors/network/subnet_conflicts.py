@@ -1,7 +1,5 @@
 """Finds networks that are cut off, because the host routes their subnet to another interface."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from engine.aggregates.network.network import NetworkState

@@ -1,7 +1,5 @@
 """Pulls and pushes plugins. A registry stores a plugin like an image, but with a plugin configuration blob."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 from functools import partial

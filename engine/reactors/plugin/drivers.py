@@ -1,7 +1,5 @@
 """The drivers that work on managed plugins."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.drivers.interfaces.identities import HostDevices

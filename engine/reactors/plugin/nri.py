@@ -1,7 +1,5 @@
 """Runs the NRI plugins that the configuration asks for, and shows them the engine's containers."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager

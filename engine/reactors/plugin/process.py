@@ -5,8 +5,6 @@ recognises the process by that prefix. Since the ids differ, a late report of on
 the exit of the next.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

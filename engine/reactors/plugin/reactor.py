@@ -1,7 +1,5 @@
 """Implements the `docker plugin` commands, and keeps enabled plugins running, also after an engine restart."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence

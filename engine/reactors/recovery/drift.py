@@ -6,8 +6,6 @@ one part of the machine. A repair records the differences (`drift.found`) and it
 docs/internals/design/recovery.md.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ They implement the `Inspector` protocol of engine/drivers/interfaces/drift.py. T
 are next to their drivers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import trio

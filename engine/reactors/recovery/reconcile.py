@@ -7,8 +7,6 @@ orderly shutdown.
 The comparison (`compare`) is pure. `Reconcile.run` gathers its input and acts on the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterable

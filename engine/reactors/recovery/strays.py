@@ -3,8 +3,6 @@
 That command replaces the event log with a backup, which would not know these containers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from signal import SIGKILL

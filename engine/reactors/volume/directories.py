@@ -4,8 +4,6 @@ A directory is created after its volume is in the log, so it may be missing beca
 `volume.prepared` does a missing directory mean that data is lost, for example in an incomplete copy of the data root.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

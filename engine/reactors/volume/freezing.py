@@ -4,8 +4,6 @@ Each pause is recorded in the event log together with its snapshot. So if the sn
 the log says which containers must be unpaused (reactors/volume/snapshots.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial

@@ -7,8 +7,6 @@ what is mounted, because unmounting an unmounted volume does nothing.
 Source: moby daemon/volume/local/local.go (Mount, Unmount).
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable

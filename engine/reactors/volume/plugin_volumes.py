@@ -5,8 +5,6 @@ with the engine's own volumes, and are recorded at their first use. A new volume
 recorded, so a crash in between just leaves such an unrecorded volume.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The first use of a volume also creates its directory (engine/reactors/volume/dir
 reactor mainly removes volumes and unmounts unused ones.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Creates, restores and removes the files of snapshots, and cleans up after failed or interrupted snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial

@@ -4,8 +4,6 @@ A container gets its addresses when it is created or connected, and keeps them u
 are part of its configuration, so it can restart without a manager.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Collection, Iterator
 

@@ -1,7 +1,5 @@
 """What the components of a node have found out about it. Its heartbeats carry that to the leader."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """What a node tells its swarm about itself. A plugin is reported as soon as it is enabled."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

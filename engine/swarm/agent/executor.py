@@ -4,8 +4,6 @@ Each step follows from the assignment and the container's state in the node's ow
 where it was. A container is started at most once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Notices that a node's disk is full or its host is broken, so that the node gets no tasks that it could not start."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The kernel announces no new listener, so a task is checked often while it is young, and seldom later.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

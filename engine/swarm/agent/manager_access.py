@@ -1,7 +1,5 @@
 """How a node's agent reaches a manager, to get its assignments and to send logs."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Protocol
 

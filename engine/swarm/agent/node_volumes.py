@@ -3,8 +3,6 @@
 A file on tmpfs is written before each mount. It lasts as long as the mount can: beyond the engine, until a reboot.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 

@@ -5,8 +5,6 @@ suspicion, because the other node may be down, or one of the two may be short of
 (manager/leader/node_health.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

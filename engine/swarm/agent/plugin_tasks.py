@@ -4,8 +4,6 @@ The plugin belongs to the service, not to a task: the next task upgrades it, so 
 service's last task on this node. Source: moby daemon/cluster/controllers/plugin.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -4,8 +4,6 @@ The last assignments, without specs and secrets, are kept in a file in memory. A
 can be reached therefore still resolves names, and knows what it has left in the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

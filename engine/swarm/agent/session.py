@@ -3,8 +3,6 @@
 Does not know how a role is changed (node/role.py). manager/leader/sessions.py is the other side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

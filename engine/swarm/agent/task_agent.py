@@ -3,8 +3,6 @@
 Without a manager the last assignments stay in force, and reports wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

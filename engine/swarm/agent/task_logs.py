@@ -1,7 +1,5 @@
 """A node's side of `docker service logs`: sends the lines of its tasks' containers to the manager that asked."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import itertools

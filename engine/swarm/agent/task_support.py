@@ -1,7 +1,5 @@
 """The components of an engine with which a node runs tasks. An engine without a swarm imports this module too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

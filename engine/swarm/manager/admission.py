@@ -1,7 +1,5 @@
 """A manager's side of `docker swarm join`. Source of the messages about tokens: swarmkit ca/server.go."""
 
-from __future__ import annotations
-
 import hmac
 
 from engine.aggregates.decider import Cause, Command

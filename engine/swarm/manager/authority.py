@@ -4,8 +4,6 @@ Does not know which nodes may have a certificate (admission.py, leader/sessions.
 manager/controlapi/ca_rotation.go.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import NodeID, Role, RootCertificate, SwarmSpec, refused
 from engine.drivers.interfaces.peers import PeerNetwork

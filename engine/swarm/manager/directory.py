@@ -1,7 +1,5 @@
 """The addresses of the other managers: those in the log, and those that managers have announced themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from engine.aggregates.swarm.membership import MembershipState

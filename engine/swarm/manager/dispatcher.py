@@ -5,8 +5,6 @@ committed, so a node never gets an older state than it had, and a change of lead
 leader has the sessions of all nodes, so in a large swarm it sends workers to the other managers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable

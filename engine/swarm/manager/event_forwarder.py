@@ -5,8 +5,6 @@ events once in its own log, when it receives them, so that nothing is inserted b
 read. Source of the messages: moby daemon/events.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, cast

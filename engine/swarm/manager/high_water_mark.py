@@ -3,8 +3,6 @@
 The mark is overwritten in place, because an event for each commit would make the node's own log grow with the swarm's.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path
@@ -39,7 +37,7 @@ class HighWaterMark:
         """Read `applied`. A file that is missing, damaged or of another member says nothing."""
         try:
             peer, position, managers = _RECORD.unpack(await trio.to_thread.run_sync(self._path.read_bytes))
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return
         if peer == self._peer:
             self.applied = Applied(position, managers)

@@ -4,8 +4,6 @@ Other nodes get certificates and report their state through their session with t
 so it does the same for itself here. So does a manager whose certificate can no longer open a session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ It tells all managers which nodes it wants to hear, and each passes that on to t
 to this manager, so their lines hold up nothing else. A slow client slows the nodes down; nothing is buffered.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 from functools import partial
@@ -202,6 +200,6 @@ def _sanitized(batch: LogLines) -> LogLines:
     try:
         for _, _, time, _ in batch.lines:
             fixed_time(time)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return LogLines(batch.task_id, error=f"task {batch.task_id}: a line has an invalid time")
     return replace(batch, error=batch.error[:ERROR_LENGTH_MAX])

@@ -3,8 +3,6 @@
 No component knows this module. Each gets the replica (the log and its views) and the few others that it calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Sends one node the changes of its assignments, and other messages of the dispatcher."""
 
-from __future__ import annotations
-
 import trio
 
 from engine.aggregates.values.swarm.cluster import NodeID

@@ -1,7 +1,5 @@
 """Authorizes and routes the connections of other nodes. engine/raft/peers/server.py has read their first frame."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -3,8 +3,6 @@
 Both are recorded in the node's own log, because the swarm's log cannot be trusted or written then.
 """
 
-from __future__ import annotations
-
 import logging
 
 import trio

@@ -1,7 +1,5 @@
 """A manager's copy of the swarm's log, with the views that follow it and the connections that replicate it."""
 
-from __future__ import annotations
-
 import logging
 import math
 from functools import partial

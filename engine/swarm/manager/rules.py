@@ -4,8 +4,6 @@ The manager that gets a request has checked it on its own views, but another one
 at the same moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from engine.aggregates.decider import Command, Event

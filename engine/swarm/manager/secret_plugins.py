@@ -4,8 +4,6 @@ A value is for one task, so a plugin's `DoNotReuse` always holds. It is kept onl
 node. An error becomes the task's, and so enters the log: it quotes nothing of a response but `Err`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A follower passes on the sessions of nodes that reach it, but not the leader."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial

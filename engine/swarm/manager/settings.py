@@ -1,7 +1,5 @@
 """Turns requests of users about a swarm and its nodes into commands, with new tokens, keys and roots."""
 
-from __future__ import annotations
-
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.swarm.cluster import AddManager, CreateCluster, DropManager, UpdateCluster
 from engine.aggregates.swarm.node import AdmitNode, NodeState, UpdateNode

@@ -1,7 +1,5 @@
 """What every manager does for the agents of nodes, its own included: it serves assignments and receives logs."""
 
-from __future__ import annotations
-
 import contextlib
 
 import trio

@@ -4,8 +4,6 @@ An address that the engine has chosen, or has taken from an interface, is chosen
 a number is never replaced: it may belong to a VPN that is not up yet, and the next best network may be public.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -3,8 +3,6 @@
 The restored node takes the id in the backup's certificate, and a new Raft id. restore.py decides when.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ It is removed when the node is in no swarm, unless somebody has put a log there.
 module too.
 """
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ The node gets the root certificate over a connection that it cannot verify yet, 
 the join token. Everything else uses a second connection, to a manager whose certificate that root has signed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

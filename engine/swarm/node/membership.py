@@ -3,8 +3,6 @@
 This module and everything that it imports are loaded when a node first needs a swarm (see ../reactor.py).
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from pathlib import Path

@@ -10,8 +10,6 @@ Each verifies first, because a fork cannot be undone, and then only records `For
 `RoleRunner.resume` forks the swarm's log when it finds that, so a crash at any point is harmless.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

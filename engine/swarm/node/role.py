@@ -3,8 +3,6 @@
 The node's own log says which role it has (aggregates/swarm/membership.py).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from functools import partial

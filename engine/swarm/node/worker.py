@@ -1,7 +1,5 @@
 """The role of a worker: a node with a session, but without the swarm's log."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 

@@ -4,8 +4,6 @@ It distinguishes a request, a lack of memory, a signal from elsewhere, a crash, 
 container's current state is described in state_sentences.py.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

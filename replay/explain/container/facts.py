@@ -3,8 +3,6 @@
 The verdict is written in state_sentences.py and exit_sentences.py.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from functools import partial

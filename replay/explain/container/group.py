@@ -1,7 +1,5 @@
 """Explains a pod of Kubernetes or an allocation of Nomad from its containers, including those that were removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
 from pathlib import Path

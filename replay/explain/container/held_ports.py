@@ -4,8 +4,6 @@ During such a *hold*, new connections wait instead of being refused. The hold ma
 stopped, or when the container that it replaced did.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Finds what happened to the engine and the host around the end of a container."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice

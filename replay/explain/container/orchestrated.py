@@ -4,8 +4,6 @@ These orchestrators never restart a container: they remove it and create another
 therefore a series of containers, which share one name here.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import short

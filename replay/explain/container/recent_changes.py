@@ -5,8 +5,6 @@ networks that ended or were disconnected, restarts of the engine, and difference
 same name.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import islice

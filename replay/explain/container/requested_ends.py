@@ -4,8 +4,6 @@ These are not failures. `replay why` still lists the latest ones, because a user
 who stopped it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from engine.aggregates.container import events as c

@@ -1,7 +1,5 @@
 """Divides a container's events into runs: how each began, what was requested, and how it ended. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from signal import SIGINT, SIGQUIT, SIGTERM
 

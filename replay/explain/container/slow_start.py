@@ -5,8 +5,6 @@ container's first start also includes the pull of its image, if the same client 
 created the container, and then started it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice

@@ -4,8 +4,6 @@ Common errors have their own wording. Others are shown as they are, but without 
 failed: `.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from engine.aggregates.values.network.endpoints import NO_BRIDGE

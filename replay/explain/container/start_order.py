@@ -1,7 +1,5 @@
 """Explains what the start of a container waited for, and in which order the engine started its dependencies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.container import events as c

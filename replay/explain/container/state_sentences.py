@@ -3,8 +3,6 @@
 How a run ended is explained in exit_sentences.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -3,8 +3,6 @@
 Values that the host did not measure are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

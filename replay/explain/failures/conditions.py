@@ -3,8 +3,6 @@
 A condition is a problem that the engine reports while it lasts, such as a full disk (docs/reference/monitoring.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.decider import Recorded

@@ -4,8 +4,6 @@ A restart loop counts as one failure. A failure of the host also counts as one, 
 ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The failures in any kind of log, for `replay why` without an object and for the report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ The swarm's log records that a node stopped answering, but not why. The reason i
 user has passed that log too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Finds the periods in which a manager had no Raft leader. They are recorded only in the manager's own log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from engine.aggregates.decider import Recorded

@@ -4,8 +4,6 @@ The leader records a reason with each decision. This module follows a reason bac
 the node or changed the service, the node's loss, or the end of the container in the node's own log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The table of advisories in docs/internals/design/security.md names tests that exist."""
 
-from __future__ import annotations
-
 import re
 
 from tests.architecture.imports import ROOT

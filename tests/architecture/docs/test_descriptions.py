@@ -1,7 +1,5 @@
 """A description of a field, an argument or a result names its noun."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

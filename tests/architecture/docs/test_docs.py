@@ -1,7 +1,5 @@
 """The documentation builds, and what it names exists."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Every command in the pages for users is run by a test, or is marked and has valid options."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -1,7 +1,5 @@
 """Each place that answers 501 has a row in docs/reference/differences.md, which quotes a part of its message."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Follows docs/internals/tutorial.md in a copy of the repository, and runs the checks of its last section there."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

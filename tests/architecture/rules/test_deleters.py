@@ -1,7 +1,5 @@
 """Whoever chooses objects to delete asks planning/claims.py, and commits with its guard."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """A variable is named for what it holds."""
 
-from __future__ import annotations
-
 import ast
 
 from tests.architecture.imports import PACKAGES, ROOT

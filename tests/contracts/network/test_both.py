@@ -3,8 +3,6 @@
 contracts/network/test_publishing.py and network/test_isolation.py test the traffic, with the real driver.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

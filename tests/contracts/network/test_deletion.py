@@ -1,7 +1,5 @@
 """Links are deleted without waiting until the kernel has freed them."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A network driver is one file and one line in a table. This is one, with a test of its features."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 

@@ -1,7 +1,5 @@
 """The traffic to held ports, with the real driver."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import subprocess

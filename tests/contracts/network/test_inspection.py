@@ -1,7 +1,5 @@
 """Checks and repairs of the firewall while a network is being created or removed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """Reachability between networks, isolated containers, links, and outside hosts, in separate namespaces."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """A container with NET_ADMIN can send to the netlink sockets in its namespace, and create any object there."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The port `Overlays` between two hosts. The encrypted case needs WireGuard, which `make trial NAME=guest` has."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The fixture `namespace` keeps the commands of a test away from the machine's network."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Published ports for clients on the host, on other hosts and in containers, in separate namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The embedded resolver, used by a client in a container's namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

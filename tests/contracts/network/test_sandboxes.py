@@ -1,7 +1,5 @@
 """Networks, sandboxes and published ports, tested with sockets in separate namespaces."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

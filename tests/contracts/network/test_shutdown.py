@@ -1,7 +1,5 @@
 """The driver stops while its users are cancelled."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

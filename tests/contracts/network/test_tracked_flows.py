@@ -1,7 +1,5 @@
 """The tracked flows of a released address or port are deleted, and no others."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import subprocess

@@ -5,8 +5,6 @@ that is being set up in its own namespaces cannot do it), and lets the others co
 because the supervisor has nothing else.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

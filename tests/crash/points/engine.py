@@ -3,8 +3,6 @@
 Appends are writes of the log's recorder. Effects are the calls of ports, with any driver.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math

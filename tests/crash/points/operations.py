@@ -3,8 +3,6 @@
 The state afterwards is not defined here: the undisturbed run of an operation shows it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

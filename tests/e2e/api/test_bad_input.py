@@ -1,7 +1,5 @@
 """Invalid requests: the status, Docker's message, and nothing is left behind."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 Lists by label, containers on several networks, waiting for health and for exits, events, archives.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """docker-py: `from_env()` and its objects."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

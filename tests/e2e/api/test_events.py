@@ -1,7 +1,5 @@
 """`/events`: all of Docker's actions with their attributes, and the filters."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

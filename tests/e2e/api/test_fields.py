@@ -6,8 +6,6 @@ empty or omitted, depending on the release of Go. Clients such as Ansible compar
 request.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ Refused requests leave no trace in the log, and the engine logs no traceback. `I
 examples, drawn again.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from pathlib import Path

@@ -4,8 +4,6 @@ As in tests/e2e/api/test_fuzz.py, every request gets a response, documented fail
 refused request leaves at most the attempt of a transfer in the log. `ISHMAEL_SAMPLES=1000` runs longer.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Every request gets a response in Docker's format, and the engine logs no traceba
 accepts changes. `ISHMAEL_SAMPLES=5000` sets the number of examples, drawn again.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

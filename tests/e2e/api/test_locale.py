@@ -1,7 +1,5 @@
 """On a host whose locale is Latin-1, the engine and its commands still use UTF-8, as dockerd does."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The additions of API 1.56 and 1.57, which the dockerd of the comparison may be too old to have."""
 
-from __future__ import annotations
-
 import json
 import time
 

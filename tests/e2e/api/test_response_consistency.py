@@ -3,8 +3,6 @@
 Each test tries to win a race like a fast client. The trial `races` makes a thousand attempts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import io

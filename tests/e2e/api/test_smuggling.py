@@ -3,8 +3,6 @@
 Between a proxy and the engine, the body that one of them sees would be the next request for the other (RFC 9112, 11.2).
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

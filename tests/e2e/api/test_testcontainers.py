@@ -1,8 +1,6 @@
 """Test sessions with testcontainers and similar libraries: temporary services on random ports, found by label,
 and a reaper in a container that uses the engine's mounted socket."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Small values that clients compare, the same as in dockerd."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

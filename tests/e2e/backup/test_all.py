@@ -1,7 +1,5 @@
 """`docker backup --all` saves a whole host, and `docker backup restore --all` brings it back."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A backup follows the containers, and a restore proves that its start command uses the restored data."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

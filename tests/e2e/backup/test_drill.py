@@ -1,7 +1,5 @@
 """The server has died: a project with PostgreSQL comes back on an empty engine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

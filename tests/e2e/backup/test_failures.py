@@ -1,7 +1,5 @@
 """A backup that fails says so, leaves nothing behind, and does not harm the good ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The guide "Back up Compose projects", with the command of its unit in deploy/."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A restore overwrites nothing, and can be repeated."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

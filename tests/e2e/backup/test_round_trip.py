@@ -1,7 +1,5 @@
 """What a container has written comes back exactly, from one ordinary snapshot of restic."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """A container without capabilities must not steer `docker backup --all`."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

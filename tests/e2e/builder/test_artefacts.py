@@ -1,7 +1,5 @@
 """Whiteouts and mount points, which are the engine's own, do not reach the results of builds."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Base images in a registry: their layers are fetched only when needed, and belong to the build cache."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

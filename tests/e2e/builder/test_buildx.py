@@ -1,7 +1,5 @@
 """`docker build` with buildx and BuildKit's protocol, and `docker compose up --build`."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

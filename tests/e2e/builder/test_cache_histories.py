@@ -3,8 +3,6 @@
 ISHMAEL_SAMPLES sets the number of random histories, and ISHMAEL_SEED the seed of the first.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

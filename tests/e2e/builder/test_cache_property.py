@@ -3,8 +3,6 @@
 ISHMAEL_SAMPLES sets the number of builds, and ISHMAEL_SEED another sequence of edits.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tarfile

@@ -1,7 +1,5 @@
 """Every capability that the builder announces is served. Clients rely on the list, and do not check their results."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from functools import partial

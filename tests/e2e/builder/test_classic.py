@@ -1,8 +1,6 @@
 """`docker build` with Docker's classic protocol, `POST /build`: the CLI with DOCKER_BUILDKIT=0, docker-py, and other
 clients."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """A Dockerfile that asks for much memory or CPU time fails only its own build."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

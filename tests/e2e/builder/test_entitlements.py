@@ -1,7 +1,5 @@
 """Privileges of build steps: the client and the engine's administrator must allow them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What is left of a failed build: its cache, and the files of the failed step."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What clients of LLB rely on: downloads, policies, positions of errors, warnings. Source: moby/buildkit client."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The history of builds for BuildKit's clients."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -5,8 +5,6 @@ points that are replaced by links before they are removed), CVE-2024-21626 (a wo
 descriptor).
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

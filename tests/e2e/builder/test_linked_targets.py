@@ -1,7 +1,5 @@
 """What the targets of a bake share, with and without `target:`, and what two bakes do not."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """What becomes of a build's result: archives, several platforms, attestations, and caches for other engines."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A build that finds everything in an imported cache unpacks nothing, and its image works all the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

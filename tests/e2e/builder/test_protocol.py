@@ -1,7 +1,5 @@
 """BuildKit's protocol without buildx: gRPC on the socket itself, graphs of clients, frontends in images, old CLIs."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

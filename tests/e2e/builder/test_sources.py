@@ -1,7 +1,5 @@
 """Contexts and files of a build from other sources: an archive on stdin, URLs, git repositories."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Details of containers through the raw API: statuses, messages, formats, defaults."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Attach, raw and over a websocket: half-closed connections, logs, detach keys, refusals."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

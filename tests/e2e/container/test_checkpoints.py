@@ -1,7 +1,5 @@
 """Checkpoints: with CRIU if the machine has one that knows its kernel, and with a runtime that stands in for it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`docker commit`: images with the files that containers wrote."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

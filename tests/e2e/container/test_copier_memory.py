@@ -1,7 +1,5 @@
 """No container and no client can make the copier, which all containers share, take the host's memory."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

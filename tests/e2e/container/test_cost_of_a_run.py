@@ -4,8 +4,6 @@ A change that exceeds a budget makes every container slower. Make it cheaper, or
 commit. After a gain, lower the budget. `pytest -s` prints the counts.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Exec through the raw API: refusals, fields, and how long an exec is kept."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

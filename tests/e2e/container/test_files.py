@@ -1,7 +1,5 @@
 """Files: volumes, binds, copies in and out, differences, exports."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Health checks through the real CLI."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

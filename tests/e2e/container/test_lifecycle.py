@@ -1,7 +1,5 @@
 """Stopping, killing, pausing, restarting, renaming, updating, waiting for and removing containers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The drivers awslogs, gcplogs and splunk, against one stub of the three services behind TLS."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Log drivers with the real CLI: files in Docker's format, and test servers on the engine's network."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

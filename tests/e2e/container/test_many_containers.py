@@ -4,8 +4,6 @@
 in each quarter.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The options of `docker run`, checked inside the container."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.engine import Engine

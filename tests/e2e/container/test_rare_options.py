@@ -1,7 +1,5 @@
 """Options and combinations that few users need, and that must work as with dockerd."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Resource limits: set, refused, dropped with a warning, and changed while the container runs."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import secrets

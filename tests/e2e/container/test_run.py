@@ -1,7 +1,5 @@
 """`docker run`, `docker exec` and their exit codes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

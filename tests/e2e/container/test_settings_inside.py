@@ -1,7 +1,5 @@
 """A container's settings, as seen inside it: the values that dockerd sets."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@ be the same in any order, across restarts of the engine.
 `ISHMAEL_SAMPLES` is the number of runs of 50 steps; the suite makes a few short ones.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Streams and system data: logs, events, stats, top, info, disk usage."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """On a host with cgroup v2 and systemd, a container's group is a scope with the same limits."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`docker run -it` and `docker exec -it` from a real terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

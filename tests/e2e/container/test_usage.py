@@ -1,7 +1,5 @@
 """The event of an exit has what the run has used, and `replay why` says so."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

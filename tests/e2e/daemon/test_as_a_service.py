@@ -1,7 +1,5 @@
 """The engine as a service manager runs it, from installation to removal. The trial `guest` uses systemd."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

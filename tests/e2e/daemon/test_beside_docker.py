@@ -1,7 +1,5 @@
 """A service does not start on a folder on which Docker runs the same service."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

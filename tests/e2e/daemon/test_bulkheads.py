@@ -4,8 +4,6 @@ task.
 The tasks are found in a running engine, so that a new one without a bulkhead fails here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

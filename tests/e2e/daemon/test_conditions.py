@@ -1,7 +1,5 @@
 """Things are broken for real, all at once. Each is reported in every place, and cleared when it is fixed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`make demo`, the first thing that a new user runs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,8 +1,6 @@
 """`ishmaeld doctor` finds and repairs damage, with a running and with a stopped engine. A running engine
 repairs its network by itself."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

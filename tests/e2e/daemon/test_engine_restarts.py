@@ -1,8 +1,6 @@
 """The engine is stopped or killed, and starts again: containers continue, and their changes in the meantime are
 recorded."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The engines that other tests fork behave like new programs, and the checks for leaks find them."""
 
-from __future__ import annotations
-
 import importlib
 import signal
 from pathlib import Path

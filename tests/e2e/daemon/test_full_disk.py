@@ -1,7 +1,5 @@
 """A full file system: requests fail with a message, nothing is half created, and nothing is lost."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -1,7 +1,5 @@
 """A data root that Debian's dockerd has made is taken over."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The host is a user namespace, in which a test can take features away without changing the machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

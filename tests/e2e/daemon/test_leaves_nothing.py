@@ -1,7 +1,5 @@
 """After an engine has used every feature and ended, the machine is as before."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """What other systems learn about an engine: metrics, health, traces, webhooks, named cursors."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hmac

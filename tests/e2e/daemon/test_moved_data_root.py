@@ -1,7 +1,5 @@
 """A data root can be moved to another disk or restored under another path, as Docker's can."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """An engine in a container, on cgroup v2: a cgroup there has either processes or controllers for its children."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import secrets

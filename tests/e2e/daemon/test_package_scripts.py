@@ -1,7 +1,5 @@
 """The scripts that dpkg runs, with their folders moved into a temporary one."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Signals to a running engine: SIGHUP reloads daemon.json, SIGUSR1 writes the stacks of all tasks."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

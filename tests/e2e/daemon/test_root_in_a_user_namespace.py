@@ -1,7 +1,5 @@
 """The smallest guest: root in a user namespace with one id. `make trial NAME=guest PART=lxc` has 65,536."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

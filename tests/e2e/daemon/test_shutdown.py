@@ -1,7 +1,5 @@
 """An engine that stops its containers at its end: with `--live-restore=false`, or with the host."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the soak test measures must not depend on the time since the engine's last task."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.soak import processes

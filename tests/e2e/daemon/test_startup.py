@@ -1,7 +1,5 @@
 """The order of starts at boot, retries of failed starts, and restarts of unhealthy containers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Two engines on one host: neither sees, changes or ends objects of the other."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

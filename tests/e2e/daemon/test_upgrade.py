@@ -3,8 +3,6 @@
 roots/__main__.py says what such a root contains.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

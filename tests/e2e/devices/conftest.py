@@ -1,7 +1,5 @@
 """An engine on a host with made-up devices. Besides the native runtime it has runc, under the name `oci`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ The machine's controllers stay where they are, so this covers what needs none: t
 cgroups that a container creates.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time

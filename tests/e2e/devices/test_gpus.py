@@ -1,7 +1,5 @@
 """`--gpus`, CDI devices and NVIDIA's runtime, with stand-ins for the GPU and for NVIDIA's programs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

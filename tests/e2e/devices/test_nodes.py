@@ -1,7 +1,5 @@
 """Devices beside binds and `--privileged`, as the guides of self-hosted programs combine them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """An engine whose test mounts disks in its data root."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An engine whose data root is a small file system of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

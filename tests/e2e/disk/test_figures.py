@@ -1,7 +1,5 @@
 """For random histories of images and build cache on ext4, the figures agree with `du` within 5 % or 10 MB."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from random import Random

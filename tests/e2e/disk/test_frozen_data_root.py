@@ -1,7 +1,5 @@
 """A frozen data root is the slowest disk: every write waits. Whatever needs no write keeps working."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

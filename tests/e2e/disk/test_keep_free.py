@@ -1,7 +1,5 @@
 """A real engine with `keep-free` on a small disk. The trial `crash` runs it with 1,000 images on 1 GB."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

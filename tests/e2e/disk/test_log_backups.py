@@ -1,7 +1,5 @@
 """A log that is lost, or older than the files of its data root, costs no data."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

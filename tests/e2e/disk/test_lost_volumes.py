@@ -1,7 +1,5 @@
 """A volume whose folder was deleted, or left out of a copy of the data root, does not pass for an empty one."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Disks in the data root, which may come late or leave, and data that the log does not know."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A developer rebuilds a Compose project again and again on a small disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

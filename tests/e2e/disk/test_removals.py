@@ -1,7 +1,5 @@
 """When a removal answers, its space is free. The kubelet measures at once, and evicts pods otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`--storage-opt size=` on a file system without quotas. tests/e2e/volume/test_quota.py has one with them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.disk.small_disk import MB, engine_on_small_disk

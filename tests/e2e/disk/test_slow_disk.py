@@ -1,7 +1,5 @@
 """An engine whose data root is on a slow disk, to which another program has just written a lot."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What the engine tells people to do, followed literally on a host that has data."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

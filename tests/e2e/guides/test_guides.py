@@ -1,7 +1,5 @@
 """The pages for users work as they are written. Swarms, queries and rootless engines are tested elsewhere."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A restart of the engine does to clients what "What clients notice" in the guide to upgrades says."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 

@@ -1,7 +1,5 @@
 """The Docker CLI with images from a real registry on loopback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

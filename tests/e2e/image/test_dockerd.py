@@ -1,8 +1,6 @@
 """Images are exchanged between this engine and Debian's dockerd, by registry and by archive: identifiers, digests, and
 every file with its attributes stay the same."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

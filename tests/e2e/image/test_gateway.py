@@ -1,7 +1,5 @@
 """Images behind a gateway such as lscr.io, for each part of the engine that reads from a registry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

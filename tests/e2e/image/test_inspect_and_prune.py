@@ -1,7 +1,5 @@
 """What inspections, filters, prunes and concurrent removals say about images, as with dockerd."""
 
-from __future__ import annotations
-
 import io
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """`docker load` of an archive that leaves out layers which the engine has, as docker-squash writes it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.engine import Engine

@@ -1,8 +1,6 @@
 """Pushes with the real CLI to a real registry on the engine's own loopback, and the resulting contents of the
 registry."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """What a build shows while a registry limits its rate."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Images and a registry on the engine's own loopback: pull, login, tag, save, load, remove."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

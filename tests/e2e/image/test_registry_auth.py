@@ -1,7 +1,5 @@
 """Registries with authentication: passwords, tokens, certificates of both sides. No secret is stored."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -1,8 +1,6 @@
 """The daemon's options for registries, with the CLI: mirrors of Docker Hub, and registries without a trusted
 certificate."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Images are copied between this engine, skopeo and a registry: the digests stay the same."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Containers if no overlay can be mounted, because the data root is on an overlay itself."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """An address that is used again leads to its new container at once, and only as far as that container allows."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

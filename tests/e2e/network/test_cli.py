@@ -1,7 +1,5 @@
 """The Docker CLI with networks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Network settings in create requests, with a whole engine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

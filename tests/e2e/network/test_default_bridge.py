@@ -1,7 +1,5 @@
 """The default network with the daemon's options, tested on the real bridge and by containers on it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which of a container's networks has its default route."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.engine import Engine

@@ -1,7 +1,5 @@
 """Containers resolve names whatever happens to the engine, because the resolver is a process of its own."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Names and sysctls of single interfaces, and gateway modes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

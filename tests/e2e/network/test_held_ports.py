@@ -1,7 +1,5 @@
 """Clients of a published port wait while its container is replaced. The trial `races` runs the long version."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

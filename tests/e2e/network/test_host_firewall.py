@@ -1,7 +1,5 @@
 """Containers work beside the real ufw, firewalld and iptables, which run on a host of their own."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import signal

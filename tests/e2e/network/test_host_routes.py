@@ -1,7 +1,5 @@
 """The choice of subnets on a host with a VPN."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """What containers get from the host's files and from the engine's firewall options."""
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Invalid requests for networks and volumes: Docker's codes and messages, and no half-created objects."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

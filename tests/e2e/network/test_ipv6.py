@@ -1,7 +1,5 @@
 """IPv6 with IPv4, and alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Names resolve in a container that moves the name server to its gateway's address, as the nodes of kind do."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Links between containers: legacy links on the default bridge, and names on user-defined networks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.commands.containers import ask, create

@@ -1,7 +1,5 @@
 """Legacy links on a default bridge that isolates its containers (`--icc=false`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

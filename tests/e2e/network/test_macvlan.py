@@ -1,8 +1,6 @@
 """Containers directly on a physical network: macvlan on an interface of the host, and ipvlan if the kernel supports
 it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Networks: published ports, names, user-defined networks, connect and disconnect."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Published ports between hosts, networks and containers, and firewall rules of other programs."""
 
-from __future__ import annotations
-
 import json
 import re
 

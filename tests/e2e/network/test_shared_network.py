@@ -1,7 +1,5 @@
 """Containers that share the network of a VPN's container, which is restarted or replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.engine import Engine

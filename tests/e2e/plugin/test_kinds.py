@@ -3,8 +3,6 @@
 Metrics plugins are always managed (test_plugins.py).
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import tempfile

@@ -1,7 +1,5 @@
 """Networks and addresses from a plugin. After each test, the plugin must have got everything back."""
 
-from __future__ import annotations
-
 import socket
 import sqlite3
 import tempfile

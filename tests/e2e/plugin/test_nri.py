@@ -1,7 +1,5 @@
 """Plugins of the Node Resource Interface: one that the engine starts, and one that connects."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Containers use what others add to an engine: volume and log plugins, a managed plugin, CDI devices."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Each path of a project is saved, or left out with the user's consent (docs/reference/project-data.md)."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The queries of docs/guides/auditing.md and docs/reference/auditing.md run on a real engine."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """`docker why`, and with it what all plugins of the CLI share: metadata, help, completion, contexts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

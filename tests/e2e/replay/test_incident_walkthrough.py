@@ -1,7 +1,5 @@
 """An incident with real clients and a real engine, explained by `replay why`."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

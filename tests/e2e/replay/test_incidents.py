@@ -5,8 +5,6 @@ tests/unit/replay/test_incidents.py has those that cannot be produced on a test 
 between two events).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`replay serve` beside a running engine, in a browser."""
 
-from __future__ import annotations
-
 import re
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """An engine with ids for sandboxes, and an internet around it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ Every attempt is harmless if it succeeds: it opens a file without writing, or pa
 tests/programs/test_sandboxes.py runs engines inside.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

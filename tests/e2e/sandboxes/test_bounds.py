@@ -1,7 +1,5 @@
 """What a sandbox can use up: the kernel's limits for each user, terminals, and time."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

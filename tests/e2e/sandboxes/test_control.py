@@ -1,7 +1,5 @@
 """The control of a running sandbox: a new egress list, the end of an exec, and the limit on its files."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """binfmt_misc in sandboxes. `echo` stands in for an emulator, and files with a random magic for its programs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

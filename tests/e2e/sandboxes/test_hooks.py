@@ -1,7 +1,5 @@
 """A `pre_start` hook of the current Compose is confined like its service."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

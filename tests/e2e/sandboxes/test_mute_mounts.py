@@ -1,7 +1,5 @@
 """A sandbox mounts a file system that never answers. Only requests for this sandbox wait, and not for ever."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 Busybox stands in for docker:dind. tests/programs/test_ci_jobs.py runs the script with an engine inside.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Who gets in: TLS, the rules of daemon.json, authorization plugins, and published attacks on them."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tries the advisories of other engines that no other test covers. docs/internals/design/security.md lists them all."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A container that has the socket is named in the log and judged by rules, and cannot pass for somebody else."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -3,8 +3,6 @@
 Most attacks use sockets that the test opens in a container's network namespace, which is all that NET_RAW would give.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -3,8 +3,6 @@
 Races are tried several times, and the assertion must hold regardless of who wins.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

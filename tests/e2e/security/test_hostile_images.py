@@ -1,7 +1,5 @@
 """What an image says is input. It decides nothing about the mode of `/`, other containers, or the engine's output."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

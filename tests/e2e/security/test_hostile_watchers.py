@@ -1,8 +1,6 @@
 """A process of a container reads /proc while other processes enter the container. It must see nothing of the host,
 whatever its privileges."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

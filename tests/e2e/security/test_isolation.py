@@ -4,8 +4,6 @@ The engine runs each script twice, once with its own runtime and once with runc 
 prints sections about itself (REPORT), and every section must be the same, for every set of options.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

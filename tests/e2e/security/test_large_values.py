@@ -1,7 +1,5 @@
 """Values of megabytes cost the engine's memory and disk once, however often they are repeated or requested."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """A container that keeps one of its pipes locked with splice(2) holds up only itself."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """`idmap` and `userns=auto`: the owners on both sides, and what a hostile container cannot do with them."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

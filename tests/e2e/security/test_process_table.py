@@ -1,7 +1,5 @@
 """The table of processes in docs/concepts/processes.md is what /proc shows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A socket with few rights, as a hostile container meets it: it gives no secret and no change, and cannot be jammed."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

@@ -1,7 +1,5 @@
 """An engine without root. It has no cgroups here; `make trial NAME=guest PART=package` tries the delegated ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

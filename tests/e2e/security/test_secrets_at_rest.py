@@ -1,7 +1,5 @@
 """Passwords in options and in the output of health checks work, but are nowhere in the clear on the engine's disk."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import subprocess

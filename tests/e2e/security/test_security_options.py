@@ -1,7 +1,5 @@
 """`--security-opt`, namespaces and devices, with the clients."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

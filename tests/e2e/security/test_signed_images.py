@@ -1,7 +1,5 @@
 """The image policy, with signatures by the real cosign, and attempts to get round it."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

@@ -1,8 +1,6 @@
 """Clients that request endless responses and never read them: others do not wait, and the engine's memory does not
 grow."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

@@ -1,7 +1,5 @@
 """A container replaces its files by links and devices while the engine works on them. The test acts for it."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Real system calls in real containers: a seccomp rule cannot be evaded by another way of making the call."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """All protections in one container: a signed image, its own ids, an egress list and a read-only socket."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Passwords and tokens in URLs reach neither the event log nor the engine's own log."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

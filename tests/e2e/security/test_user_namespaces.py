@@ -1,7 +1,5 @@
 """userns-remap: the root of a container is another user of the host, and cannot access the host's files."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

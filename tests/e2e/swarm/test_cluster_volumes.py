@@ -1,7 +1,5 @@
 """Cluster volumes with the CLI, on a manager and a worker that have a managed CSI plugin."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The labels that give the tasks of a stack an egress list and ids of their own."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Nodes find a blocked VXLAN port and too small an MTU between them (docs/reference/monitoring.md)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.engine import Engine

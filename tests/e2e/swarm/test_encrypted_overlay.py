@@ -1,7 +1,5 @@
 """The tunnels between two engines, over IPv4 and IPv6. Encryption needs WireGuard, which the trial `guest` has."""
 
-from __future__ import annotations
-
 import select
 import socket
 

@@ -1,7 +1,5 @@
 """A swarm is upgraded from a release, one node at a time. ISHMAEL_FORMER names the release's source tree."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A firewall that loads a saved ruleset on a host that is, or was, in a swarm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`docker service` on a swarm of one."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Services on three managers and a worker: their networks, and what happens when nodes fail."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Three engines on three hosts, in one swarm: any manager responds, one may fail, and roles can change."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A swarm with one manager, with the real docker CLI: settings, nodes, secrets, configs, locks, and leaving it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the commands of docs/guides/swarm-in-trouble.md on a swarm that loses one manager after the other."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

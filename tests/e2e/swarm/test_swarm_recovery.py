@@ -3,8 +3,6 @@
 tests/simulation/swarm/test_recovery.py has more variants of each fault, on a simulated clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Follows the exercise with three managers in docs/reference/swarm-practice.md."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """An engine with the plugins of the CLI, which keeps what is removed however full this machine's disk is."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which volumes are removed with a container, and which of those `docker undo` brings back."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.engine import Engine, running_engine

@@ -1,7 +1,5 @@
 """An undo and a rollback pull from a private registry with the user's credentials."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Kept objects are never in the way: their time ends, and they give way to a writer on a small disk."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import subprocess

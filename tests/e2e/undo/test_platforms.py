@@ -1,7 +1,5 @@
 """An undo that has to pull a tag again restores the platforms and attestations that it had, and no others."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 `ISHMAEL_SAMPLES` is the number of seeds.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import json

@@ -1,7 +1,5 @@
 """What a Compose service keeps when it is updated."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

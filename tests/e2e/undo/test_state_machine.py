@@ -1,7 +1,5 @@
 """After any sequence of creations, removals, undos and erasures, an undo is exact or changes nothing."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

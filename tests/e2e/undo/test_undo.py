@@ -1,7 +1,5 @@
 """What users get back with `docker undo`, with the real CLI and Compose."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

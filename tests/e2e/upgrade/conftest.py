@@ -1,7 +1,5 @@
 """Deploys a project on an engine of its own, with short waits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`docker upgrade --all` repeats each person's command, and brings only new images."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

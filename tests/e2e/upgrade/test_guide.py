@@ -1,7 +1,5 @@
 """The guide "Update without fear", with the command of its unit in deploy/."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The texts that a person gets about updates (docs/reference/monitoring.md), with the current Compose."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`docker upgrade --online` says 0 only if the server runs the release that a job of CI has copied."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

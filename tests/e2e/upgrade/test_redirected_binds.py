@@ -1,7 +1,5 @@
 """Neither release of an upgrade can redirect a bind mount with a symbolic link."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

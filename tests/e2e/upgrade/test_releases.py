@@ -1,7 +1,5 @@
 """`docker upgrade` with a real registry: `--dry-run`, `--min-age`, and the removal of old images."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack

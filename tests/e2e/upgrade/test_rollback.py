@@ -1,7 +1,5 @@
 """`docker rollback` after an upgrade that was kept."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

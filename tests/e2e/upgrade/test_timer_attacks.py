@@ -1,7 +1,5 @@
 """A container without capabilities must not deploy anything through `docker upgrade --all`."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

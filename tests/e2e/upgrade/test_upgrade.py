@@ -1,7 +1,5 @@
 """`docker upgrade` with Compose: what it updates, when it rolls back, and what it refuses."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The source trees of earlier builds. `make trial NAME=upgrade` names those of real releases."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

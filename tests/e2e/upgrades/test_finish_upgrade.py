@@ -1,7 +1,5 @@
 """An upgrade keeps the supervisor of another build and says so, and `ishmaeld finish-upgrade` replaces it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A restored log loses no file, and starts nothing on newer data ("Go back" in upgrade-the-engine.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

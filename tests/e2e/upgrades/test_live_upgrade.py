@@ -4,8 +4,6 @@
 share one host, and run in this order: the last one ends the former supervisor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

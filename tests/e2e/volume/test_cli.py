@@ -1,7 +1,5 @@
 """The Docker CLI with volumes and disk usage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """New volumes contain the image's files when `create` returns."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A network share that stops answering holds up only the requests that need it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Volumes with a device on the engine's host are mounted only while they are in use."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Snapshots of bind folders, with real containers. The contract of the driver has the details of files."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Mounts of every kind: subpaths, images, options, refusals, and volumes of other containers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The data of a whole project as one archive, with the real Compose and restic."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

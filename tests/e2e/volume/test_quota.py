@@ -1,7 +1,5 @@
 """Limits of read-write layers and of volumes, on xfs mounted with `pquota`: a kernel without it skips these."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """A container cannot redirect a bind mount to another folder of the host with a symbolic link."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

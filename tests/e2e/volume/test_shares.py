@@ -1,7 +1,5 @@
 """On a network or FUSE file system, a restore overwrites nothing, and the other ways back work (snapshots.md)."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`docker snapshot`, with the real CLI. tests/crash/recovery.py does the same to a PostgreSQL under load."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

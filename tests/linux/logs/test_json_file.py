@@ -1,8 +1,6 @@
 """Reading json-file logs for `docker logs`: complete, last lines, times, following through rotation; with real
 files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """Reading local logs: last lines, times, invalid data, following; written by the copier's own code."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import aclosing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Log writers outside of a copier. The test's own process does for them what the supervisor does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

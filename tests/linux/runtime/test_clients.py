@@ -1,7 +1,5 @@
 """Which container a process's cgroups belong to, on layouts that this machine may not have."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

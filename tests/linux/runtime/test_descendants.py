@@ -1,7 +1,5 @@
 """Killing the descendants of an exec."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import threading

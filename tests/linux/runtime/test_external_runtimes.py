@@ -1,7 +1,5 @@
 """Containers with runc or crun: from the host, from .tools, or those in ISHMAEL_TEST_RUNTIMES."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

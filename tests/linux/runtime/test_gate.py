@@ -1,7 +1,5 @@
 """A container's first process while it waits at its gate. The contract is in contracts/test_runtime_both.py."""
 
-from __future__ import annotations
-
 import os
 import signal
 

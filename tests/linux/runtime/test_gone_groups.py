@@ -1,7 +1,5 @@
 """A cgroup disappears while it is used: systemd removes a scope when its last process ends."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Docker's default confinement, as a process in the container sees it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

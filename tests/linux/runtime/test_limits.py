@@ -1,7 +1,5 @@
 """New limits are either all applied, or none is."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

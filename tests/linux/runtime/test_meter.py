@@ -1,7 +1,5 @@
 """The meter on cgroup v2, with a folder that imitates it: an existing group, and one that was removed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A container with writable cgroups can nest them deeper than recursion and paths allow."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

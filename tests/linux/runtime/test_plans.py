@@ -1,7 +1,5 @@
 """Pure conversions: limits to writes, device rules to programs, options to flags."""
 
-from __future__ import annotations
-
 from engine.drivers.linux.host.cgroups import Hierarchy, HostFacts
 from engine.drivers.linux.runtime import cgroup_plan
 from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rules

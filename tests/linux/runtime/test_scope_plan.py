@@ -1,7 +1,5 @@
 """Limits as systemd's properties."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A small interpreter of classic BPF runs the compiled filter: the results match the profile."""
 
-from __future__ import annotations
-
 import json
 import operator
 import re
@@ -226,4 +224,4 @@ def test_no_argument_is_compared_with_more_bits_than_this_kernel_declares() -> N
         if name in NUMBERS["SCMP_ARCH_X86_64"]:
             types = re.findall(r"field:(?!__data_loc)(.*) \w+;", description)[5:]
             declared = [16 if kind == "umode_t" else 64 if wide.search(kind) else 32 for kind in types]
-            assert all(map(operator.le, argument_bits(name), declared)), name
+            assert all(map(operator.le, argument_bits(name), declared, strict=False)), name

@@ -1,7 +1,5 @@
 """The end of the supervisor in `ishmaeld teardown`, whose engine runs a little longer."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

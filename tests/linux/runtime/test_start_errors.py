@@ -1,7 +1,5 @@
 """The errors of an external runtime get Docker's wording."""
 
-from __future__ import annotations
-
 from engine.drivers.linux.runtime.connection import SupervisorError
 from engine.drivers.linux.runtime.start_errors import start_error
 

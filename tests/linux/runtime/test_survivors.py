@@ -1,7 +1,5 @@
 """Processes that outlive SIGKILL count as stuck, unless they make progress while the data root's disk is busy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

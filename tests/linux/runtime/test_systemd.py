@@ -1,7 +1,5 @@
 """Requests to systemd, with a test manager that replies in the same order as the real one."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How `user[:group]` and additional groups become ids, with honest and with hostile files."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

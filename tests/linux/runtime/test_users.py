@@ -1,7 +1,5 @@
 """Users are looked up in a running container's own files."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 from pathlib import Path

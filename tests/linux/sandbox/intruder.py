@@ -1,7 +1,5 @@
 """Tasks for a worker that an attacker has taken over."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket
@@ -24,7 +22,7 @@ def attempt(fields: dict[str, Any]) -> list[str]:
     for statement in fields["statements"]:
         try:
             exec(statement, {**globals(), **fields})
-        except (OSError, ImportError):
+        except OSError, ImportError:
             continue
         succeeded.append(statement)
     return succeeded

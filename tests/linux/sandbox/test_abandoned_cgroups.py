@@ -1,7 +1,5 @@
 """A fork server removes the cgroups that others have abandoned. Plain directories stand for them here."""
 
-from __future__ import annotations
-
 import types
 from pathlib import Path
 

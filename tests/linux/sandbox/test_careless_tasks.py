@@ -1,7 +1,5 @@
 """The sandbox holds without the care inside it: the unpacker and COPY run without their checks of paths."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tarfile

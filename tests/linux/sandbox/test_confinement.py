@@ -1,7 +1,5 @@
 """A worker that runs an attacker's code finds no file of the host, no network and no other process."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

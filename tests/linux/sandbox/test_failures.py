@@ -1,7 +1,5 @@
 """A worker that cannot start, or that fails, gives its request a clear error, and the next task runs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -1,7 +1,5 @@
 """An attacker's code in the place of the copier and of the shipper."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

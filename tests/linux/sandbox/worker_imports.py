@@ -1,7 +1,5 @@
 """Changes what runs in the sandbox's workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.drivers.linux.sandbox.launcher import Task

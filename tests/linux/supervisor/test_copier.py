@@ -1,7 +1,5 @@
 """How the copier ends when its heap is full."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

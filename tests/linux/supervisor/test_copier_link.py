@@ -1,7 +1,5 @@
 """The supervisor's connection to a copier that is started on demand."""
 
-from __future__ import annotations
-
 import os
 import resource
 

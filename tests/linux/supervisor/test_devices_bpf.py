@@ -1,7 +1,5 @@
 """The device program of a v2 cgroup."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """An exec enters a container in two steps, and only the second is visible in it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

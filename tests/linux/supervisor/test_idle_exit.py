@@ -1,7 +1,5 @@
 """A supervisor that holds nothing is ended, and no request notices that."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The supervisor's journal of exits: damaged entries are ignored."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine.drivers.linux.supervisor.server.journal import Journal

@@ -1,7 +1,5 @@
 """The system calls that the engine makes by their numbers."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """json-file entries byte by byte, and rotation."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -1,7 +1,5 @@
 """The bytes that each log driver sends or stores."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import struct

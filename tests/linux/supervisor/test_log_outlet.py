@@ -1,7 +1,5 @@
 """The connection to a log server: what is buffered, dropped and sent again; with real sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """The event loop of supervisor and copier: which handlers are called when several descriptors are ready at once."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,8 +1,6 @@
 """The supervisor's detection of containers without memory, on version 2, with ordinary files instead of the kernel's.
 Version 1 cannot be imitated; tests/e2e/api/test_events.py tests it with real containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

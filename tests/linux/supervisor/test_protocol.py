@@ -1,7 +1,5 @@
 """The supervisor's requests, and engines that meet a supervisor of another protocol version."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Child processes that end at the same time: an error with one does not affect the others."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

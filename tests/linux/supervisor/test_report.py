@@ -1,7 +1,5 @@
 """Reports of a container's first process to the supervisor."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The holder of a scope, in real cgroups. tests/e2e/container/test_systemd_scopes.py has the tests with systemd."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

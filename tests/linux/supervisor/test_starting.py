@@ -1,7 +1,5 @@
 """The start of a supervisor, and processes that die during it."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

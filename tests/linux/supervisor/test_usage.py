@@ -1,7 +1,5 @@
 """The counters of a cgroup, from files as both versions of cgroups have them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine.drivers.linux.host.cgroups import Hierarchy, HostFacts

@@ -6,8 +6,6 @@ A route whose driver the simulation lacks (`export`, `top`, `logs`, registries) 
 The routes of a swarm are measured on a node without one.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

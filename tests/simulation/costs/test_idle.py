@@ -1,7 +1,5 @@
 """An engine to which nothing happens writes nothing, and repeats no decision."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

@@ -1,7 +1,5 @@
 """All drivers of one engine process, with one machine."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from engine.aggregates.container.rules import RuleFacts

@@ -1,7 +1,5 @@
 """The trees of builds on the simulated machine: snapshots with files by path, without attributes."""
 
-from __future__ import annotations
-
 import ast
 import fnmatch
 import hashlib

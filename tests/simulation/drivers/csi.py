@@ -1,7 +1,5 @@
 """The port `ClusterStorage` in memory: one array of disks for all machines."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import trio

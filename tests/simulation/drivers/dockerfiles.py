@@ -1,7 +1,5 @@
 """Runs the Dockerfile frontend in the test's own process, without limits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

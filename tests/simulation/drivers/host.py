@@ -1,7 +1,5 @@
 """Look-ups on a simulated machine: the host's facts, users, devices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace

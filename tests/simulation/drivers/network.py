@@ -1,8 +1,6 @@
 """Networks, Sandboxes and Resolver on the simulated machine. Bridges, published ports, and interfaces in existing
 namespaces survive the engine, as in the kernel."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import trio

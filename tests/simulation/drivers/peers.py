@@ -3,8 +3,6 @@
 Nothing is encrypted, but certificates are checked, by each machine's own clock. One `send_all` arrives as one piece.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

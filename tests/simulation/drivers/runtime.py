@@ -4,8 +4,6 @@ If the supervisor is lost, requests in progress fail (retriable, because their o
 are reported as lost.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import AsyncIterator, Callable, Mapping

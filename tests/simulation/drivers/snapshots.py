@@ -1,7 +1,5 @@
 """The files of snapshots on the simulated machine. Only their sizes are modelled, not their contents."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName
@@ -55,7 +53,7 @@ class SimulatedSnapshotFiles(Part):
         await self.perform("unpack snapshot", lambda: self.machine.snapshots.update(new), writes=True)
         return dict.fromkeys(snapshot_ids, 0), []
 
-    async def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+    async def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes]:
         await self.perform("archive snapshot", lambda: list(map(self._require, snapshot_ids.values())))
         yield b""
 
@@ -64,7 +62,7 @@ class SimulatedSnapshotFiles(Part):
 
     async def changes(
         self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         await self.perform("compare snapshot", lambda: self._require(snapshot_id))
         yield b""
 

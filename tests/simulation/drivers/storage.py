@@ -3,8 +3,6 @@
 Images have no layers here, because containers need only their configuration blob.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import Any
 

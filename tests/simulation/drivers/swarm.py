@@ -1,7 +1,5 @@
 """The ports of a cluster's node, in memory."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Rules for the engine's own starts and restarts. They read the labels themselves, without the engine's planners."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """A prune leaves the stopped containers that the engine is going to start, in virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

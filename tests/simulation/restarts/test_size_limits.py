@@ -1,7 +1,5 @@
 """When containers with `--storage-opt size=` are measured and killed, in virtual time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

@@ -1,7 +1,5 @@
 """The order of starts, retries and restarts of unhealthy containers, in virtual time."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The starts of an undo follow `depends_on`, in virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients of a simulated swarm, and the check of their history. The register is a label of one config."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import count

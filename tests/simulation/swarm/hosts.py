@@ -4,8 +4,6 @@ Every task knows its machine by a context variable. Disks fail per transaction h
 engine (tests/simulation/disk.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -5,8 +5,6 @@ Afterwards the processes on the machines must be exactly the tasks that were ask
 started twice, and removing the services must leave nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ are slow or full; clocks differ. Then everything heals and must settle. Finally 
 linearizable, and all managers must have the same log and the same views.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable

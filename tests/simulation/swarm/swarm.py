@@ -1,7 +1,5 @@
 """A simulated swarm as its operator sees it: creating, joining, changing roles, and waiting until it has settled."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An external CA signs for a swarm whose managers do not have the root's key."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import AsyncIterator, Callable

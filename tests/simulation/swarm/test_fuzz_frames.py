@@ -4,8 +4,6 @@ Real frames are changed in single values, so that many still pass the decoder, o
 unexpected error, and the services must work afterwards. `ISHMAEL_SAMPLES=5000` sets the number of frames.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a stranger, or a node with a valid certificate, cannot do to its swarm."""
 
-from __future__ import annotations
-
 import contextlib
 from unittest.mock import patch
 

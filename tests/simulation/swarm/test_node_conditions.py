@@ -1,7 +1,5 @@
 """What is wrong with a node that is ready reaches the managers (docs/reference/monitoring.md, "In a swarm")."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from typing import Any

@@ -1,7 +1,5 @@
 """A swarm in a bad week: restored disks, closed ports, new addresses. It recovers, or says that it has not."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Disks that go back in time, and logs that are copied: the swarm never splits silently, and no log is lost."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

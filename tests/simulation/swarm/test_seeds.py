@@ -1,7 +1,5 @@
 """Swarms of whole engines by seed. `python -m tests.simulation --swarm SEED` repeats one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sampling import IS_SHORT_RUN, sample_size

@@ -1,7 +1,5 @@
 """Managers report services that lack replicas, and paused updates (docs/reference/monitoring.md, "Services")."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

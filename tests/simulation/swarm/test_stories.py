@@ -1,7 +1,5 @@
 """Single faults of a swarm of whole engines, on a virtual clock."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Wrong clocks and slow managers. timing.py has the random stories."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from unittest.mock import patch

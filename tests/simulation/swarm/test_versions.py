@@ -1,7 +1,5 @@
 """The swarm's version: nothing is written that an older node could not read."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cluster volumes while plugins, nodes and leaders fail."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

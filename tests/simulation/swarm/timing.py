@@ -4,8 +4,6 @@ Each host's clock has an offset, drifts, and may jump. A seed plays one story, a
 clock, which no host can set.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ the network pauses, a backup is restored. The checker compares what the API repo
 fault lasts, whatever cannot work must be reported so within REPORTED_S. After healing, all must work again.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

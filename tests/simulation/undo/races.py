@@ -4,8 +4,6 @@ The model is what a client may rely on after each answer, so it uses only the AP
 episode two clients prune without a pause, on a host whose drivers are slow at random.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable

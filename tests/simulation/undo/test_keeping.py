@@ -1,7 +1,5 @@
 """What undo keeps, and for how long: expiry, a full disk, failing renames, prunes, subnets and protection."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each call of a driver fails for good in turn: every request ends, no lock stays, and what is stuck is reported."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path

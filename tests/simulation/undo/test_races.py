@@ -1,7 +1,5 @@
 """No prune and no limit deletes what is in use. `ISHMAEL_SAMPLES` is the number of histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sampling import SEED, sample_size

@@ -1,7 +1,5 @@
 """`docker undo --replace`: a project was removed with its volume, and started again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

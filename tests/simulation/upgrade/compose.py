@@ -1,7 +1,5 @@
 """Makes the requests of Compose and of `docker upgrade` (engine/cli/plugins/upgrade.py) for the project `shop`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Collection, Mapping
@@ -158,7 +156,7 @@ class Compose:
                 else:
                     await self.up(file, instruction["Services"], token=token)
                 code = 0
-            except (ComposeError, EngineGoneError):
+            except ComposeError, EngineGoneError:
                 code = 1
         if not self.client.cancel_called:
             with suppress(EngineGoneError):

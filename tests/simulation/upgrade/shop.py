@@ -1,7 +1,5 @@
 """A Compose project on a simulated engine. The size of a volume or folder stands for its contents."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

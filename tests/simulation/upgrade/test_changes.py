@@ -1,7 +1,5 @@
 """What `docker upgrade` updates, what it leaves out, and what it refuses (docs/reference/upgrades.md)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

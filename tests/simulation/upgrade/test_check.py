@@ -1,7 +1,5 @@
 """When a new version counts as worse than the old one (docs/reference/upgrades.md)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which data `docker upgrade` saves and restores, and for which it refuses (docs/reference/upgrades.md)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

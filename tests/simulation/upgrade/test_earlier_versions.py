@@ -1,7 +1,5 @@
 """A log in which version 0.6 or an earlier one has recorded deployments."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

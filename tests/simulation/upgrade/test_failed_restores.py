@@ -1,7 +1,5 @@
 """What follows when a folder cannot be overwritten (docs/reference/snapshots.md)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """During an upgrade, only requests with its token change the project."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Interrupted upgrades, held versions, and `docker rollback` (docs/reference/upgrades.md)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs of `docker upgrade` wait for each other, and a client that sends no heartbeats has gone."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`docker upgrade --online` stops only what changes, and never takes the data back by itself."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The exit codes of `docker upgrade`, its messages, and the conditions `upgrade` and `failing`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

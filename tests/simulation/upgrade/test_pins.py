@@ -1,7 +1,5 @@
 """The engine seldom lists the tags of a pinned image, and does without a list that it cannot get."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 A step is a request of Compose, a call of a driver or a commit to the log. `ISHMAEL_SAMPLES` is the number of histories.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The engine dies while a rollback starts the old version. The next engine also starts it by its restart policies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tags follow what runs, so that a plain `compose up` deploys nothing that `docker upgrade` has left out."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which conditions a webhook tells a person, and what it does if its receiver fails (docs/reference/monitoring.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any

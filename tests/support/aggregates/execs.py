@@ -1,7 +1,5 @@
 """States and commands of execs."""
 
-from __future__ import annotations
-
 from engine.aggregates.container.exec import (
     CreateExec,
     ExecSpec,

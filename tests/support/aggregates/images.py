@@ -1,7 +1,5 @@
 """States and commands of images."""
 
-from __future__ import annotations
-
 from engine.aggregates.image.image import (
     AddImage,
     ImageLayer,

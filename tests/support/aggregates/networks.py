@@ -1,7 +1,5 @@
 """States and commands of networks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from engine.aggregates.network.network import (

@@ -1,7 +1,5 @@
 """States and commands of transfers."""
 
-from __future__ import annotations
-
 from engine.aggregates.image.transfer import BeginTransfer, ReleaseLease, ReportTransferDone, ReportTransferFailed
 
 IMAGE = "sha256:" + "e5" * 32

@@ -1,7 +1,5 @@
 """States and commands of volumes."""
 
-from __future__ import annotations
-
 from engine.aggregates.volume import (
     CreateVolume,
     ReferenceVolume,

@@ -1,7 +1,5 @@
 """A home server with restic, and a neighbouring host that keeps its repository."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A server on which root and a second user have projects, and root runs `docker backup --all`."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

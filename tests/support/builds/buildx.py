@@ -1,7 +1,5 @@
 """Builds with buildx."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.engine import Engine

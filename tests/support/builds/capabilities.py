@@ -1,7 +1,5 @@
 """The base image of the tests of BuildKit's capabilities."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

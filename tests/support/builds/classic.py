@@ -1,7 +1,5 @@
 """Writes build contexts, and builds with the classic builder."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path

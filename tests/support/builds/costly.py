@@ -1,7 +1,5 @@
 """Runs builds whose Dockerfiles are expensive to read."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Solves build graphs, and serves their Git sources."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The builder's egress list, on a network with fixed names."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Base images with unusual files and settings."""
 
-from __future__ import annotations
-
 from tests.support.engine import Daemon
 from tests.twin import dockerfiles
 

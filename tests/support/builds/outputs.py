@@ -1,7 +1,5 @@
 """Reads what a build has pushed or exported."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from pathlib import Path

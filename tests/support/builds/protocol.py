@@ -1,7 +1,5 @@
 """Assembles build graphs, and sends them over BuildKit's protocol."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

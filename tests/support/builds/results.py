@@ -1,7 +1,5 @@
 """What a build has done, in a form that two daemons can have in common."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

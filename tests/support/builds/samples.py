@@ -1,7 +1,5 @@
 """Sample Dockerfiles and build graphs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A headless Chromium that tests control over its DevTools protocol, with clicks and keys like a user."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -1,7 +1,5 @@
 """`docker buildx`, as a plugin of an engine's CLI."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

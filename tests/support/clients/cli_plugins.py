@@ -1,7 +1,5 @@
 """Installs the engine's plugins of the docker CLI for an engine under test."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An engine in the test's own process, a registry, and the Docker CLI for it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import AsyncIterator

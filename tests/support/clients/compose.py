@@ -1,7 +1,5 @@
 """`docker compose` in its own folder, with an engine under test."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -5,8 +5,6 @@ cosign.sign("127.0.0.1:5000/shop/web:1", "shop")
 set_policy(engine, {"default": {"signed-by": [{"key": cosign.public_key("shop")}]}})
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

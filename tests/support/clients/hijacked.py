@@ -1,7 +1,5 @@
 """A raw client whose connection has left HTTP, for attach and exec start."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Runs clients of the engine's API inside containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.engine import Engine

@@ -1,7 +1,5 @@
 """Locales that the machine need not have installed, such as one whose encoding is not UTF-8."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

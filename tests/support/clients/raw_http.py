@@ -1,8 +1,6 @@
 """Sends one raw request that client libraries would not send, with a deadline, and reads the response as far as it
 goes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

@@ -3,8 +3,6 @@
 `python3 socket_client.py TRICK METHOD PATH` sends one request after a trick, and prints the response's body.
 """
 
-from __future__ import annotations
-
 import ctypes
 import glob
 import os

@@ -1,7 +1,5 @@
 """The real CLI in a pseudo terminal, with functions to type, read and resize."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

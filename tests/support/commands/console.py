@@ -1,7 +1,5 @@
 """Runs `replay serve`."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

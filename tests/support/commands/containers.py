@@ -1,7 +1,5 @@
 """Creates and inspects the containers of a real engine, and finds their processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs `ishmaeld doctor`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

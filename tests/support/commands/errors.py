@@ -1,7 +1,5 @@
 """Runs commands that must fail."""
 
-from __future__ import annotations
-
 from tests.support.engine import Engine
 from tests.support.services import tasks
 

@@ -1,7 +1,5 @@
 """Prepares a real engine for random requests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts containers on the default bridge."""
 
-from __future__ import annotations
-
 from tests.support.engine import Engine
 
 SLEEP = ("busybox", "sleep", "1000")

@@ -1,7 +1,5 @@
 """A name server for containers with `--dns`."""
 
-from __future__ import annotations
-
 NAME_SERVER = """
 import dnslib, socket
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as serving:

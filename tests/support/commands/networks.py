@@ -1,7 +1,5 @@
 """Starts web servers on a real engine's networks."""
 
-from __future__ import annotations
-
 from tests.support.engine import Engine
 
 SERVE = "mkdir -p /www; echo page of $(hostname) > /www/index.html; httpd -f -p 80 -h /www"

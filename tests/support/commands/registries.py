@@ -1,7 +1,5 @@
 """Runs a registry beside a real engine, and pushes to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Uses the volumes and snapshots of a real engine."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The wiki that the guides to upgrades and backups use as their example."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.clients.cli_plugins import install_cli_plugins

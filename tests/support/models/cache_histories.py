@@ -5,8 +5,6 @@ that it can see, in its own stage and in its mounts. A build without any cache c
 the same fact about each step everywhere. The times in the facts show whether a build has gone back behind a refresh.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -4,8 +4,6 @@ Two empty engines get the images of the test's engine. The first repeats the bui
 builds from that cache. Both images must have the same layers and files. The test's own engine is only read.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The user's side of a `SwarmModel`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A small aggregate for tests of the log: a counter that can be increased, fail, and end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

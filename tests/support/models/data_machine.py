@@ -1,7 +1,5 @@
 """Random histories of commands on data, for the comparison with dockerd."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Incidents in a log of events: actions of people, containers, engine and host, recorded with the real deciders."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

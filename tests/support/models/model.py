@@ -9,8 +9,6 @@ Owns: statuses as clients see them in `State`, and the events of each container,
 addresses, ids.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 OK, CREATED, DONE, SAME = 200, 201, 204, 304

@@ -3,8 +3,6 @@
 `web` has a published port, is stopped by a user and removed; `job` runs out of memory; `lone` still runs at the end.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine.aggregates import catalog, volume

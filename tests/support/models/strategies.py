@@ -1,7 +1,5 @@
 """Hypothesis strategies for msgspec structs, derived from their field types, so that every event is included."""
 
-from __future__ import annotations
-
 import collections.abc
 import enum
 import types

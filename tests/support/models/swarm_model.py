@@ -3,8 +3,6 @@
 Tests and benchmarks run the planners on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

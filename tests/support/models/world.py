@@ -4,8 +4,6 @@ Owns: the steps of the API and the reactors, each as one transaction of engine/p
 changes nothing. Hypothesis selects the steps; the log in memory is the history.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable
 from typing import Any

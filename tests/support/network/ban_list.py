@@ -1,7 +1,5 @@
 """A ban list so large that the kernel drops notifications when nftables loads it."""
 
-from __future__ import annotations
-
 import ipaddress
 import signal
 import tempfile

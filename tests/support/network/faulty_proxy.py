@@ -4,8 +4,6 @@ Each connection draws its faults. Requests are cut off or delayed. Responses are
 complete, or one of their bytes is changed. The same seed gives the same faults for the same order of connections.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

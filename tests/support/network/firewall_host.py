@@ -4,8 +4,6 @@ The host is a mount namespace in which the unpacked packages lie over /usr and /
 Nothing is installed on the machine, and the programs see only the engine's network namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An engine whose default routes lead to a small internet: a name server, web servers, and a tap on the cable."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,8 +1,6 @@
 """A neighbouring host of an engine's host: a network namespace connected by a cable, and a function to enter any
 namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

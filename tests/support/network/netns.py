@@ -4,8 +4,6 @@ The main thread is moved into a new namespace during a test, so the machine's ne
 creates sockets inside namespaces, which trio then uses: a socket stays in the namespace in which it was created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue
@@ -230,7 +228,7 @@ class World:
         """Whether a TCP server responds within a third of a second; for servers that must *not* be reachable."""
         try:
             await self.ask_tcp(netns_fd, address, port, within_s=0.3)
-        except (OSError, trio.TooSlowError):
+        except OSError, trio.TooSlowError:
             return False
         return True
 

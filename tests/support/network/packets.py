@@ -1,7 +1,5 @@
 """Sends and receives single packets."""
 
-from __future__ import annotations
-
 import socket
 
 import trio

@@ -1,7 +1,5 @@
 """Loads a configuration from flags and a file."""
 
-from __future__ import annotations
-
 from engine.config import options
 from engine.config.daemon import DaemonConfig
 from engine.config.option_table import OPTIONS

@@ -1,7 +1,5 @@
 """Feeds events to the projection behind `/events`."""
 
-from __future__ import annotations
-
 from engine.aggregates.container import events as container
 from engine.aggregates.decider import Cause, Event, Recorded
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig

@@ -1,7 +1,5 @@
 """Explains the failures in a log."""
 
-from __future__ import annotations
-
 from replay.explain.failures.host import failures
 from tests.support.models.incidents import NETWORKS, Incident, MemoryLog
 

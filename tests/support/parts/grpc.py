@@ -1,7 +1,5 @@
 """A gRPC client and server that are joined in memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Peers that try to keep a node's event loop busy."""
 
-from __future__ import annotations
-
 import hmac
 import ssl
 import time

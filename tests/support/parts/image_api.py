@@ -1,7 +1,5 @@
 """Gives a served engine images and containers."""
 
-from __future__ import annotations
-
 import json
 
 from engine.aggregates.container.commands import CreateContainer, ReportStarted, StartContainer

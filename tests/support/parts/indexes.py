@@ -1,7 +1,5 @@
 """The index `multi`, which has an image for the host and one for another platform."""
 
-from __future__ import annotations
-
 import json
 import urllib.parse
 from typing import Any

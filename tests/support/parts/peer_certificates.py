@@ -1,7 +1,5 @@
 """Unusual certificates of a swarm's peers."""
 
-from __future__ import annotations
-
 import datetime
 
 from cryptography import x509

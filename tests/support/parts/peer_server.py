@@ -1,7 +1,5 @@
 """Serves the connections between the nodes of a swarm."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Starts processes without an engine, and waits for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Servers with fixed answers, for the client of registries."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import http.server

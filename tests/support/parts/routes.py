@@ -1,7 +1,5 @@
 """Routes for the tests of the HTTP server."""
 
-from __future__ import annotations
-
 import os
 import socket
 

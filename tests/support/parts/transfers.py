@@ -1,7 +1,5 @@
 """Pulls and pushes through the reactor of images."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

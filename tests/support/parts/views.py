@@ -1,7 +1,5 @@
 """Projections with given contents."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

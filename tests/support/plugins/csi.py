@@ -1,7 +1,5 @@
 """The program of a CSI plugin whose volumes are folders of a shared one. It refuses calls in the wrong order."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

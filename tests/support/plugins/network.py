@@ -1,7 +1,5 @@
 """A strict plugin for networks and addresses: it refuses what comes twice or out of order, and shows what it keeps."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 import threading

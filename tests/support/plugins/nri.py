@@ -1,7 +1,5 @@
 """An NRI plugin. A container's label with the plugin's name says what it does."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """A plugin in a thread of the test, and sockets in an engine's network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

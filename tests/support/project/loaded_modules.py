@@ -1,7 +1,5 @@
 """Finds out which modules a program loads."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

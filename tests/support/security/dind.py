@@ -1,7 +1,5 @@
 """Builds and runs images that have an engine inside."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A container with an egress list, and the attacks that it can try."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

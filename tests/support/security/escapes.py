@@ -1,7 +1,5 @@
 """Makes hostile images, and repeats attempts to win a race."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

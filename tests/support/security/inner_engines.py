@@ -1,7 +1,5 @@
 """The packages and the entry point of a sandbox with engines inside."""
 
-from __future__ import annotations
-
 PACKAGES = (
     "aardvark-dns ca-certificates dbus docker-buildx docker-cli docker-compose docker.io iptables nftables podman "
     "python3.13 systemd-sysv"

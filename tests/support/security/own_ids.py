@@ -1,7 +1,5 @@
 """Runs containers with `userns=auto`."""
 
-from __future__ import annotations
-
 import os
 
 from tests.support.engine import Engine

@@ -1,7 +1,5 @@
 """Starts sandboxes, and finds their cgroups."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives an engine its own /etc, with subordinate ids."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

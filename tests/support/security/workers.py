@@ -1,7 +1,5 @@
 """Runs any code in a confined worker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A stand-in for the cache service of GitHub Actions, version 2."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

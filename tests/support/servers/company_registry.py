@@ -4,8 +4,6 @@ Three TLS servers stand in front of a plain registry. They are reached at 0.0.0.
 insecure by default. Their ports make them different hosts, also for `certs.d`.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

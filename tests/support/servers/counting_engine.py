@@ -3,8 +3,6 @@
 The count is in a file that both processes have mapped, so reading it costs the engine nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -1,7 +1,5 @@
 """A host with made-up devices and stand-ins for NVIDIA's programs, which exist only in its mount namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A real dockerd in an existing network namespace, with its own roots and socket."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

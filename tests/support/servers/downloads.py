@@ -1,7 +1,5 @@
 """A web server whose file is different in each response."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 from collections.abc import Iterator

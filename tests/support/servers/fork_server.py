@@ -8,8 +8,6 @@ have the mark `real_processes`.
 This module uses only the standard library, because every fork has its imports. The server needs root.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

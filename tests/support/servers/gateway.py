@@ -1,7 +1,5 @@
 """A gateway like lscr.io, which redirects every request to a registry that wants an anonymous token, like ghcr.io."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

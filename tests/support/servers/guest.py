@@ -1,7 +1,5 @@
 """An engine of root in a user namespace, as in an unprivileged LXC guest."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

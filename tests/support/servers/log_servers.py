@@ -1,8 +1,6 @@
 """Simple log servers in an engine's own network namespace: sockets are created there, and read by the test's own
 process."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

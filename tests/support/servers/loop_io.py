@@ -4,8 +4,6 @@ Python's audit hooks report every change of a file's name or attributes, and eve
 SQLite reports every statement: even a query writes to the shared index of a write-ahead log.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sqlite3

@@ -4,8 +4,6 @@ The program takes the kind of object, and `exclusive` or `shared` for the sandbo
 root can still create such an object. Start it as the root of a user namespace with 131,072 ids.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

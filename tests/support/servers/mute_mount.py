@@ -10,8 +10,6 @@ A process whose request was read cannot be killed. The argument says what the pr
 It prints `ready` afterwards. It runs with the host's Python, and imports only the standard library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

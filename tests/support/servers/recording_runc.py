@@ -1,7 +1,5 @@
 """runc, and the check of each config.json that it gets against the schema of the OCI runtime specification."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A real registry (Debian's docker-registry) on loopback, with or without a password, and a pusher for test images."""
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """An empty FUSE file system that can stop answering, like a network share whose server has gone."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -3,8 +3,6 @@
 It speaks as much of their APIs as `cosign sign` needs, and certifies any identity that a token names.
 """
 
-from __future__ import annotations
-
 import hashlib
 import http.server
 import json

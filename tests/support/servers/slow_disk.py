@@ -5,8 +5,6 @@ serves. The server is a process of its own, because the test's process may wait 
 interpreter lock. Source: Linux include/uapi/linux/fuse.h.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -1,7 +1,5 @@
 """Debian's sshd on the loopback address of the caller's network namespace, with a user who can run `docker`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

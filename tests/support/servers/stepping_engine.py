@@ -1,7 +1,5 @@
 """An engine whose wall clock a test can set, without touching that of the machine."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -5,8 +5,6 @@ further. It has no AppArmor, udev or polkit, and no cgroup controllers if the ma
 the guest of scripts/vm.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -3,8 +3,6 @@
 Engines of tests with the mark `real_processes` do all of this themselves, and are not watched by `loop_io`.
 """
 
-from __future__ import annotations
-
 import importlib
 
 import msgspec

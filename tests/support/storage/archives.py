@@ -1,7 +1,5 @@
 """Writes tar archives entry by entry."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 

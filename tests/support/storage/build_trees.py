@@ -1,7 +1,5 @@
 """Creates and reads the file trees of build steps, without an engine."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Makes the file trees of containers, without an engine."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import trio

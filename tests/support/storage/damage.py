@@ -1,7 +1,5 @@
 """Damages the files of a data root."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Builds trees that are deeper than a path can be long."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

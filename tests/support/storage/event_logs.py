@@ -1,7 +1,5 @@
 """Fills, limits and archives an event log."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A client that sends a build context with any entries."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable

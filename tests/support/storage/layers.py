@@ -1,7 +1,5 @@
 """Unpacks and mounts layers, without an engine."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

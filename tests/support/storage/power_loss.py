@@ -4,8 +4,6 @@ The data root is a small file system. While the engine is stopped, the contents 
 is killed and continues with the copy, which has nothing that was only in the page cache.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

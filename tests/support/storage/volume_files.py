@@ -1,7 +1,5 @@
 """Fills and reads volumes for the tests of snapshots."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

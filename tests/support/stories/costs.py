@@ -1,7 +1,5 @@
 """Counts the work that a request causes."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Plays a story on one simulated engine."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulated host whose containers depend on each other."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any

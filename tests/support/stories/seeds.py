@@ -1,7 +1,5 @@
 """Runs a simulation from a seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Deploys services on a simulated swarm, and backs it up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

@@ -1,7 +1,5 @@
 """Builds simulated swarms, and follows what they do."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Upgrades a project of one container through the API, for tests that are about something other than Compose."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The second user's account exists only in the mount namespace of each command.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

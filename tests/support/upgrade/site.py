@@ -4,8 +4,6 @@ Its programs are shell scripts. The database is a web server that appends each q
 write to the data without mounting it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

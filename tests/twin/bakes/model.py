@@ -4,8 +4,6 @@ Each step but a copy writes a file to /facts, with the secret that it has seen a
 two images have one execution of the step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

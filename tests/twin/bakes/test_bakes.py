@@ -1,7 +1,5 @@
 """Generated bakes through buildx: which steps their targets share, and which secrets those have seen."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

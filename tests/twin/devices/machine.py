@@ -1,7 +1,5 @@
 """A state machine that combines binds, devices, privileges, GPUs and ulimits, and also compares the hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

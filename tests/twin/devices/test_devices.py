@@ -1,7 +1,5 @@
 """Containers get the same devices as with dockerd, and change the same files of the host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The manifests and indexes that histories pull and load. They have a few tiny images in common."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

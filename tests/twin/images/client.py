@@ -1,7 +1,5 @@
 """The commands of a history as requests to one daemon, and descriptions of their results without digests."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

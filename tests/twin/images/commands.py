@@ -1,7 +1,5 @@
 """The commands of which histories consist."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Literal

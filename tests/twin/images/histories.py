@@ -1,7 +1,5 @@
 """Draws histories. Each has its own seed, because Hypothesis would spend many of its examples on near copies."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping

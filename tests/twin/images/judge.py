@@ -12,8 +12,6 @@ Topics with the key OBJECTS compare the engine with itself, and no pattern can a
 value is then shown as dockerd's.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """What the names of one daemon have, found with few requests, because the judge asks after each command."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Says why a name has a manifest. dockerd's store gives an index all content that it has, however that came."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tests.twin.images.catalog import HOST, Catalog

@@ -1,7 +1,5 @@
 """A registry in memory. Unlike a real one, it can serve damaged content, and be emptied for each push."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Names run, save and push what they do with dockerd's containerd store."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 

@@ -4,8 +4,6 @@ The last release fills a data root with a random history. It then shows what the
 each removal. This checkout must show the same with a copy of that data root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

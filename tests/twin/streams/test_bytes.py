@@ -1,7 +1,5 @@
 """Bytes that are not UTF-8, or not ASCII, in paths, URLs, JSON and .dockerignore."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -2,8 +2,6 @@
 TCP, TLS}, for containers and execs. dockerd must pass the same tests, except for those that kill a part of the engine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ ends some of them without an event. The restart releases what the lease inspecto
 does.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from typing import Any, cast

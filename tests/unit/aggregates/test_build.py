@@ -1,7 +1,5 @@
 """Builds: what the log says about one."""
 
-from __future__ import annotations
-
 from engine.aggregates.builder.build import DECIDER, BeginBuild, BuildStarted
 from tests.support.memory import Story
 

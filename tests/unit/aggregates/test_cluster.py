@@ -1,7 +1,5 @@
 """A cluster's settings, its nodes, secrets and configs, and a node's own membership."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Conditions are recorded when they begin, change their severity, and end."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.aggregates.system.conditions import (

@@ -1,7 +1,5 @@
 """Which words of a container's command and health check stay readable in the log."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig

@@ -1,7 +1,5 @@
 """The engine's own events: how a start explains the end of the previous engine."""
 
-from __future__ import annotations
-
 from engine.aggregates.system import daemon as d
 from tests.support.memory import Story
 

@@ -1,7 +1,5 @@
 """Drift: which differences are recorded, and which stay open."""
 
-from __future__ import annotations
-
 from engine.aggregates.decider import Command, Event
 from engine.aggregates.system import drift
 from engine.aggregates.system.drift import DriftEnded, DriftFound, DriftLeft, DriftRepaired, DriftState

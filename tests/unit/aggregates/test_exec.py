@@ -1,7 +1,5 @@
 """Execs: one start each, and one exit."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.container.exec import (

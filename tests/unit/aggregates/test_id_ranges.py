@@ -1,7 +1,5 @@
 """Ranges of ids: the pool in /etc/subuid and /etc/subgid, leases, and the mapping of an `idmap` bind."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Images: added, named, required, removed, and added again."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The record of a removed object that `docker undo` can restore."""
 
-from __future__ import annotations
-
 from engine.aggregates import kept
 from engine.aggregates.decider import Cause
 from tests.support.memory import Story

@@ -5,8 +5,6 @@ refused. After every step, the fold of the stored events must equal the current 
 end the aggregate.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from typing import Any

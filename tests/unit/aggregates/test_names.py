@@ -1,7 +1,5 @@
 """Names: at most one owner, and Docker's message for a name in use."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.system.names import (

@@ -1,7 +1,5 @@
 """Networks: creation with its outcome, allocation and release of addresses, removal when no endpoint is left."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The ledger of host ports: allocation, and errors for ports in use."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 import pytest

@@ -1,7 +1,5 @@
 """A run for all projects tells each notice once, and a night without news records nothing."""
 
-from __future__ import annotations
-
 from engine.aggregates.catalog import TIMER
 from engine.aggregates.timer import Notice, ReportTimerRun
 

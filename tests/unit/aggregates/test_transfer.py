@@ -1,7 +1,5 @@
 """Transfers: one attempt, one outcome."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.image.transfer import (

@@ -1,7 +1,5 @@
 """Volumes: created, used, removed, and created again with the same name."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

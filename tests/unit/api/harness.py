@@ -1,7 +1,5 @@
 """An application served on a temporary unix socket, and small clients that run in threads."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import socket

@@ -1,7 +1,5 @@
 """Small values in a request that stand for much work are refused, or handled in little time."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

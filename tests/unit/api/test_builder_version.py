@@ -1,7 +1,5 @@
 """What an engine that has not built anything has of the builder."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

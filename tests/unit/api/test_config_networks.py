@@ -1,7 +1,5 @@
 """Configuration networks: named settings, and networks that use them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

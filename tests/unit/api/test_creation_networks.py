@@ -1,7 +1,5 @@
 """Networks in create requests, as each version of the API interprets them."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.container.config import (

@@ -1,7 +1,5 @@
 """`/system/df`: shared layers, and the number of measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`/events` over a socket: past, future, filters, versions."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A field of a body that is accepted and not applied is named in a warning."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

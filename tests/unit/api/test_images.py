@@ -1,7 +1,5 @@
 """`/images`: lists, names, removal and pruning."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

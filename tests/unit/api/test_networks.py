@@ -1,7 +1,5 @@
 """`/networks`: creating, listing, removing and pruning networks."""
 
-from __future__ import annotations
-
 import json
 import urllib.parse
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parsing of queries, filters, bodies, times and credentials; and the format of times in messages."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping

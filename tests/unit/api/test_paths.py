@@ -1,7 +1,5 @@
 """Every path of the Engine API is either served or listed as absent, and only once."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What one client can make a listener hold, and for how long. Other clients are served meanwhile."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import tracemalloc

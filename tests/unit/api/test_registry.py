@@ -1,7 +1,5 @@
 """Queries to a registry: an image's platforms, and a search for repositories."""
 
-from __future__ import annotations
-
 import json
 import urllib.parse
 from pathlib import Path

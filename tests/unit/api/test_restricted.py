@@ -1,7 +1,5 @@
 """The configuration of restricted sockets, their lists of fields, and the pacing of their clients."""
 
-from __future__ import annotations
-
 import json
 import socket
 from functools import partial

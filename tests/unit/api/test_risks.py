@@ -1,7 +1,5 @@
 """Every action has a class of risk, and a request needs the actions for all that it does."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.api.actions import further_action

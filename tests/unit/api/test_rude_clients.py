@@ -1,8 +1,6 @@
 """Clients that disconnect, half-close, send invalid data or never read: they leave nothing behind, and other clients
 are served."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """The API server over real sockets: versions, errors, keep-alive, bodies, aborts, hijacks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The status of containers between two states."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.container.lifecycle import Status

@@ -1,7 +1,5 @@
 """A path with `//`, `.` or `..` is redirected to its clean form."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.api.http.targets import clean_target

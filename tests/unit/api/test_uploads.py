@@ -1,7 +1,5 @@
 """Request bodies with archives: where they end, who reads them, and what happens to their connection."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """`/volumes`: creating, listing, removing and pruning volumes."""
 
-from __future__ import annotations
-
 import json
 import urllib.parse
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The cache store of GitHub Actions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Which directory a step gets for a cache mount, and when. Each step takes ten seconds."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import Any
 

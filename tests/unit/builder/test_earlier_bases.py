@@ -1,7 +1,5 @@
 """A prune while a build decides whether to use the base image of an earlier build."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

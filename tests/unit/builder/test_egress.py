@@ -1,7 +1,5 @@
 """The builder's egress list, for what the engine fetches itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.network.egress import summary

@@ -1,7 +1,5 @@
 """The limits on the image of a failed step."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest

@@ -1,7 +1,5 @@
 """What is kept of past builds is bounded in bytes."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever a cache, a frontend or a client sends is read, or refused in words."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The digests of the files that steps read of one tree are computed together."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """What a client reads of a build's progress."""
 
-from __future__ import annotations
-
 from engine.aggregates.values.ids import Digest
 from engine.builder.progress import Progress, VertexState, VertexTransfer
 

@@ -1,7 +1,5 @@
 """Requests of BuildKit's clients that are large, or no requests at all."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Which steps wait, and what they say. Each step takes ten seconds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

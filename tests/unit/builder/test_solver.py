@@ -1,7 +1,5 @@
 """The solver of builds: a step that is cancelled or fails in an unexpected way affects nobody else."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock

@@ -1,7 +1,5 @@
 """Which of the local and imported results a step gets."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Where a restore writes, what it keeps, and what it refuses (docs/reference/backups.md)."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

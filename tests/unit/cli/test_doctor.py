@@ -1,7 +1,5 @@
 """`ishmaeld doctor` as a client with few rights."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.cli import doctor, subcommands

@@ -1,7 +1,5 @@
 """`/imports`: objects keep what they had in Docker, and their names are reserved until then."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The rules of `ishmaeld migrate`. The trials `host` and `migration` run it with real engines and systemd."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The pulls of `docker upgrade --all` have a time limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.cli.plugins.upgrade import error_of

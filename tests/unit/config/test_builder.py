@@ -1,7 +1,5 @@
 """The key `builder` of daemon.json."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.config.builder import BuilderConfig, CacheRule, read

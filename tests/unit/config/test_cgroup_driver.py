@@ -1,7 +1,5 @@
 """The selection of the cgroup driver."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.config.daemon import ConfigError, DaemonConfig

@@ -1,7 +1,5 @@
 """Flags, daemon.json, and their combination."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Every key and flag of dockerd is known here, and common configuration files work."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The help of `ishmaeld`, and its messages for invalid arguments."""
 
-from __future__ import annotations
-
 import fcntl
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which rule of an image policy applies to a name, and which policies are invalid."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.image.reference import parse

@@ -1,7 +1,5 @@
 """The engine's log for users: one line per record, and no passwords."""
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Which options a reload applies, and how it is recorded."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """The data root and the exec root: which folders are refused, their permissions, and that other files are not
 changed."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -1,7 +1,5 @@
 """The names in an archive for `docker load` are limited, also where manifests multiply them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

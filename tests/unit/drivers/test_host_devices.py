@@ -1,7 +1,5 @@
 """The look-up of the host's devices."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

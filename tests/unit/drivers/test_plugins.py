@@ -1,7 +1,5 @@
 """Discovery, handshake and calls of plugins, also of broken ones."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """The output of `ps`, limited to a container's processes."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

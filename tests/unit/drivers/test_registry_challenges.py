@@ -1,7 +1,5 @@
 """What a session remembers of a registry's challenges."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

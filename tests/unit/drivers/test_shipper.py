@@ -1,7 +1,5 @@
 """A session of the shipper, with any output and with a service that is down."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

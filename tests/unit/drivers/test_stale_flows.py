@@ -1,7 +1,5 @@
 """The search for flows that began while the firewall's rules were missing, on a simulated table of flows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import Mock
 

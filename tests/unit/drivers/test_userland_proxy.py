@@ -1,7 +1,5 @@
 """The end of a relay, whose socket is closed by the code that has bound it."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """execute: what is appended, what its callers get, and what a restart finds."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -1,8 +1,6 @@
 """Old events in archive segments can be read and verified as before, and archiving can be interrupted
 anywhere."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The key file of a cluster's node: it is private and written atomically, and a locked one needs the unlock key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The stored format: every event can be read back, including those of older versions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

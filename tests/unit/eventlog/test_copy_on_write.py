@@ -1,7 +1,5 @@
 """What the log needs on a full btrfs: mapped indexes without copy-on-write, and a reserve that frees space."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

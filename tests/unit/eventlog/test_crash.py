@@ -1,7 +1,5 @@
 """kill -9 at random moments: acknowledged events exist, in order and once, and the log verifies."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """What the log, its archive and its keys do when a file is damaged or cannot be written."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable

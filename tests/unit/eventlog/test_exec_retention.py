@@ -1,7 +1,5 @@
 """Both limits of the history remove execs, although the last event of each lies in a later segment."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

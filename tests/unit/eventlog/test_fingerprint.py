@@ -1,7 +1,5 @@
 """Derived state is used only with the code that computed it; other code does not matter."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.catalog import ALL_DECIDERS

@@ -1,7 +1,5 @@
 """The programs of docs/guides/following-the-log.md work as they are printed."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

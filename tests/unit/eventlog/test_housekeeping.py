@@ -1,7 +1,5 @@
 """Background work: checkpoints of derived state, and a write-ahead log that stays small."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

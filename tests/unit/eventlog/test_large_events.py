@@ -1,7 +1,5 @@
 """Whatever holds events or states is bounded in bytes, because one of them can have megabytes."""
 
-from __future__ import annotations
-
 import contextlib
 import tracemalloc
 from collections.abc import Iterator

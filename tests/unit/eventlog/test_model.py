@@ -1,8 +1,6 @@
 """Compares a log with a dictionary during random operations: calls with several commands, refusals, full disks,
 cancelled callers, crashes and restarts. Memory, file and model must agree."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile
@@ -95,7 +93,7 @@ async def run(application: Application, group: Group, model: dict[str, CounterSt
             try:
                 await application.execute(*requests, cause=CAUSE)
                 outcome[index] = True
-            except (Rejected, DriverError):
+            except Rejected, DriverError:
                 outcome[index] = False
 
     before = application.position

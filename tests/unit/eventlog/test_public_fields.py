@@ -4,8 +4,6 @@ Options, labels and arguments are where passwords hide. A new field with text or
 it is an EncryptedValue, or somebody has decided that everybody who gets a copy of the log may read it.
 """
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Iterator
 from pathlib import Path

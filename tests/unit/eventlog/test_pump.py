@@ -1,7 +1,5 @@
 """Following the log: cursors miss no event, and waiters see every state."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

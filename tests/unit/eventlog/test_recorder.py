@@ -1,7 +1,5 @@
 """The engine's recorder keeps the contract of `eventsourcing`, also when events are in the archive."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import tempfile

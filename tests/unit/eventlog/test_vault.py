@@ -1,7 +1,5 @@
 """Encrypted values can be read with their key, and not after it was erased. The key is never in the log."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

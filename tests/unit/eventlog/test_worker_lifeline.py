@@ -1,7 +1,5 @@
 """The sealer does not outlive its engine: it could overwrite the segment that the next engine's sealer writes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

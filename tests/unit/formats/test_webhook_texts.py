@@ -1,7 +1,5 @@
 """Each service gets a text in its documented format, within its limit, and without markup or mentions."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,12 +1,9 @@
 """Threads decode with msgspec all over the engine, so its first use of a type must be safe in several at once."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 
 PROGRAM = """
-from __future__ import annotations
 import threading, msgspec
 
 def second_thread_decodes():

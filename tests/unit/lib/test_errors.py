@@ -1,7 +1,5 @@
 """Messages for errors that no driver has explained."""
 
-from __future__ import annotations
-
 import errno
 
 from engine.lib.errors import describe_unexpected

@@ -1,7 +1,5 @@
 """An idle engine frees the garbage that a burst of work has left."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """The deletion of a tree ends at its links and mounts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A removal or a prune spares what another request has changed since it was chosen."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The limit on the refusals that are recorded for each client."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 

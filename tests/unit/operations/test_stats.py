@@ -1,7 +1,5 @@
 """The sampler behind `docker stats`, with a meter that takes some time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What a prune removes, and what the build cache may keep."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.drivers.interfaces.storage import DiskSpace

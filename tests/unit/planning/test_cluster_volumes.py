@@ -1,7 +1,5 @@
 """Which task gets which cluster volume."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The labels that confine the tasks of a service."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.swarm.cluster import SwarmState

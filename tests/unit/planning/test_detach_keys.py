@@ -1,7 +1,5 @@
 """The option `--detach-keys`."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.lib.errors import Rejected

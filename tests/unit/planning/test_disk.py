@@ -1,7 +1,5 @@
 """What is deleted when the disk runs short, and the settings for that."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """An image cannot decide by its labels what the engine does with a container."""
 
-from __future__ import annotations
-
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.merge import merge
 from engine.aggregates.container.state import ContainerState

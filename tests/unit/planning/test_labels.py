@@ -1,7 +1,5 @@
 """Labels that instruct the engine, and that would have no effect."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.container.merge import merge

@@ -1,7 +1,5 @@
 """What a node may do on the swarm's networks follows from its assignments."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.swarm.network import ReportGuest

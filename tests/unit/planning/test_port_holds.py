@@ -1,7 +1,5 @@
 """Who may ask for held ports, and what an engine says that cannot hold them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests for networks and images that are refused, and why."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The planners of services, on a cluster in memory."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Which address a container gets after restarts and replacements."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

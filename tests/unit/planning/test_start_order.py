@@ -1,7 +1,5 @@
 """Cycles and the order in a graph of dependencies. tests/simulation/restarts has the starts that follow it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

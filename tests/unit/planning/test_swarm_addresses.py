@@ -1,7 +1,5 @@
 """The address on which a node of a swarm listens, and the one that it advertises."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

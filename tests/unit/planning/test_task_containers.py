@@ -1,7 +1,5 @@
 """What a node gets for a task, and the container that it makes of it."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Changes of several aggregates: either all of them happen, or none."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which removed objects belong together, and which go first."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

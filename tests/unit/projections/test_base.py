@@ -1,7 +1,5 @@
 """Projections and their checkpoints: rebuilding gives the same result as following, with any checkpoint."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from pathlib import Path

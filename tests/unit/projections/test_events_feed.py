@@ -1,7 +1,5 @@
 """The feed of `/events`: Docker's messages in order, persistence, and cursors that miss nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

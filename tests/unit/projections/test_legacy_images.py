@@ -1,7 +1,5 @@
 """The names that version 0.5 has recorded in the stream of an image keep their platforms."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.catalog import IMAGE

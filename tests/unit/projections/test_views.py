@@ -1,7 +1,5 @@
 """Projections of containers, images, networks, volumes and execs: look-ups, and equality after a rebuild."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import HealthCheck, event, given, settings

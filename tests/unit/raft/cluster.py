@@ -8,8 +8,6 @@ No acknowledged event may be missing or occur twice, and each client must have s
 completed before its reads.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

@@ -8,8 +8,6 @@ contents of its disk, `read-index N KEY` requests a read index.
 before you commit it.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

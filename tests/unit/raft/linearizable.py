@@ -4,8 +4,6 @@ A history is linearizable if each operation can be assigned a moment between its
 returns the value that was written last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

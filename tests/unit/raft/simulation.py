@@ -13,8 +13,6 @@ faults end, and all members must reach the same state. These properties are chec
 - clients see a linearizable history: writes, and reads by read index on any member.
 """
 
-from __future__ import annotations
-
 import argparse
 import concurrent.futures
 import contextlib
@@ -374,7 +372,7 @@ class Simulation:
             change = Change(kind, self.random.choice(configuration.members))
         try:
             leader.propose(changes=(change,))
-        except (ProposalDroppedError, InvalidChangeError):
+        except ProposalDroppedError, InvalidChangeError:
             return
         if change.peer not in self.members:
             self.add(change.peer, Disk())

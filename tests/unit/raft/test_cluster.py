@@ -1,7 +1,5 @@
 """Managers that share one log: three or more whole logs in one process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Rules of the core that etcd's scenarios do not cover. Simulated clusters found most of them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,8 +1,6 @@
 """Clusters of cores by seed. `python -m tests.unit.raft.simulation SEED` repeats one; the trial `simulate` runs
 many."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sampling import sample_size

@@ -1,7 +1,5 @@
 """Snapshots are sealed segments: who gives them, what is checked, and what an interruption leaves."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Entries in the log's own file: what readers see, what is replaced, and what a restart finds."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Everything except log lines is compared: roles, terms, written and committed entries, and each message.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

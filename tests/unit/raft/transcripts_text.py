@@ -1,7 +1,5 @@
 """Raft's values in the format of etcd's transcripts, and the blocks of a transcript."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Errors while the engine reads the output of a health check or a build step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The default network's pools, from options and from the existing addresses of its bridge."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.config.daemon import ConfigError, DaemonConfig

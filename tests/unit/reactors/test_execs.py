@@ -1,7 +1,5 @@
 """Which execs are repeats, and which execs a sweep removes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

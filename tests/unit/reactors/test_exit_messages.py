@@ -1,7 +1,5 @@
 """The engine's log messages about the exits of containers."""
 
-from __future__ import annotations
-
 import logging
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Health checks: schedules, commands and results, without running anything."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.container.state import ContainerState

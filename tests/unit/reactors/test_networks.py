@@ -1,7 +1,5 @@
 """Bridges follow the log, with changes in any order."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast

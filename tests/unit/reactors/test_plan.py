@@ -1,8 +1,6 @@
 """`plan` handles every state that a container can reach, returns no effect twice, and every effect leads to another
 state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`compare`: the containers in the log and those of the supervisor, for all combinations."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

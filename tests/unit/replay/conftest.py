@@ -1,7 +1,5 @@
 """A short history in a copied file, and `replay` for it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

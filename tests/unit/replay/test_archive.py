@@ -1,7 +1,5 @@
 """`replay` with a log whose history is archived by the engine's own worker, in a copied folder."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

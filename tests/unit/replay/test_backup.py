@@ -1,7 +1,5 @@
 """A backup is consistent while the log grows; a plain copy is not, and `verify` reports what it lacks."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from pathlib import Path

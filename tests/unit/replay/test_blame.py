@@ -1,7 +1,5 @@
 """`blame` with a short history, and fields that appear and disappear."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

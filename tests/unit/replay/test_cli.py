@@ -1,7 +1,5 @@
 """The output of `replay` for a short history in a copied file, for users and as JSON."""
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import json

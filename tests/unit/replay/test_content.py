@@ -1,7 +1,5 @@
 """`replay why` for images and content: what uses it, and when it was removed."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The failures in a report: one sentence for each, and none for results that users wanted."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.container.commands import StopTimedOut

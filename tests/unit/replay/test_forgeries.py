@@ -4,8 +4,6 @@ head.
 Each attack updates everything that its author can update: hashes of files, the manifest, keyed digests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import sqlite3

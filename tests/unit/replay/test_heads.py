@@ -1,7 +1,5 @@
 """A signed head that is stored elsewhere detects a log that was rewritten or shortened."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil

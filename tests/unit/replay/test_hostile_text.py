@@ -1,7 +1,5 @@
 """Text from clients, images and containers in the log is printed as text, without control characters."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

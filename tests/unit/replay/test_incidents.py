@@ -1,7 +1,5 @@
 """Forty incidents, recorded in a log with the real rules, and the explanation of `replay why`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Which error is reported if none of several logs has an object."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

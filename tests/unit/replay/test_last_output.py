@@ -1,7 +1,5 @@
 """The last output of a container: its log files have bytes that the container chose."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

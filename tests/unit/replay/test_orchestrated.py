@@ -1,7 +1,5 @@
 """`replay why` for pods and allocations, whose containers are replaced instead of restarted."""
 
-from __future__ import annotations
-
 from datetime import UTC
 from pathlib import Path
 

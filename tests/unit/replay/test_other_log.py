@@ -1,7 +1,5 @@
 """`replay verify --against`: the logs of two managers are equal, or the first different event is named."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The file that `-o` names is private, is replaced as a whole, and is never a database."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 from pathlib import Path

@@ -1,8 +1,6 @@
 """`replay sql` and `replay export --sqlite`. tests/e2e/replay/test_auditing.py runs the queries of the
 guide."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

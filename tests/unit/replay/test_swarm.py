@@ -1,7 +1,5 @@
 """`replay` over the logs of a swarm: three managers and a worker, whose leader was killed once."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`replay` for services and tasks, on the logs of three simulated engines of which one was drained."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`verify` reports the position of every change, loss, insertion and move, down to single bytes."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from pathlib import Path

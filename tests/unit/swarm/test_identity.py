@@ -1,7 +1,5 @@
 """When a node renews its certificate, and what it does after a certificate has expired."""
 
-from __future__ import annotations
-
 import types
 from pathlib import Path
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """An engine without a swarm does not pay for one."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Linux capabilities by name, in the kernel's order (capabilities(7)), and how users spell them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from engine.lib.errors import Reason, Rejected

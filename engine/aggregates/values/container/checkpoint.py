@@ -1,7 +1,5 @@
 """A checkpoint: the saved processes of a container."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.ids import RESTRICTED_NAME

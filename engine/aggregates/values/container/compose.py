@@ -1,7 +1,5 @@
 """Reads the labels that Compose puts on its containers. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 

@@ -9,8 +9,6 @@ Go's encoder sends `null` for empty lists and maps, so those fields accept None;
 ContainerConfig never has Env: `without_env` removes it, and the command carries it encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

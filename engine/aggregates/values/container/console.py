@@ -1,7 +1,5 @@
 """Sizes of terminals."""
 
-from __future__ import annotations
-
 from engine.lib.errors import Reason, Rejected
 
 CELLS_MAX = 0xFFFF

@@ -1,7 +1,5 @@
 """Lists of CPUs and memory nodes as the kernel writes them: `0-2,4`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from engine.lib.gocompat import regexp

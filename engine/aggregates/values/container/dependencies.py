@@ -3,8 +3,6 @@
 The module also defines the label `ishmael.on-unhealthy`, which makes the engine restart an unhealthy container.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -4,8 +4,6 @@ Pure: the caller reads the host's files and writes the container's.
 Source: moby daemon/libnetwork/internal/resolvconf, etchosts, sandbox_dns_unix.go.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Sequence
 from functools import lru_cache

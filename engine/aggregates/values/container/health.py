@@ -1,7 +1,5 @@
 """The health of a container: its status and the results of probes."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

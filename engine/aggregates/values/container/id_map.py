@@ -1,7 +1,5 @@
 """User namespaces: ranges that map ids of containers to ids of the host, as in /proc/<pid>/uid_map."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

@@ -4,8 +4,6 @@ Does not know which container a name refers to, or whether it runs.
 Source: moby opts.ParseLink, daemon/links/links.go.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable, Sequence
 

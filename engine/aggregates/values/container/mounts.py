@@ -1,7 +1,5 @@
 """The resolved mounts of a container."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ Compose, Kubernetes and Nomad expand `--requirepass $PASSWORD` before the engine
 of each program, followed by one placeholder. The complete values are stored beside the configuration, encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Security options of the API: `name=value`, or the older form `name:value`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from engine.aggregates.values.container.config import HostConfig

@@ -5,8 +5,6 @@ other container has, which separates containers from each other. Source: moby da
 opencontainers/selinux (InitLabels).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Parser for signals: `TERM`, `SIGTERM`, `15`, `RTMIN+3`."""
 
-from __future__ import annotations
-
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 

@@ -3,8 +3,6 @@
 As in sysctl(8), the parts of a name are separated by dots or by slashes. Whichever comes first is the separator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from engine.lib.errors import Reason, Rejected

@@ -1,7 +1,5 @@
 """What a container remembers of its earlier runs: whether they went wrong, and who has stopped the last one."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The memory, CPU time, disk I/O and network traffic that a container has used between a start and its exit."""
 
-from __future__ import annotations
-
 import msgspec
 
 

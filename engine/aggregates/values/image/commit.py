@@ -1,7 +1,5 @@
 """The options of `docker commit`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.container.config import ContainerConfig

@@ -3,8 +3,6 @@
 Docker and OCI have different media types for the same formats; the sets below group them.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

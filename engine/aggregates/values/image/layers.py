@@ -4,8 +4,6 @@ OCI image spec, config.md, "Layer ChainID": ChainID(L0) = DiffID(L0), ChainID(L0
 SHA256(ChainID(L0|...|Ln-1) + " " + DiffID(Ln)).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

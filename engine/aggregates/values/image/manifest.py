@@ -6,8 +6,6 @@ verify the digests before. Schema 1 is refused, as in moby since v28.
 Sources: OCI image-spec manifest.md, image-index.md, config.md; distribution manifest schema 2.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime

@@ -4,8 +4,6 @@ Owns parsing, normalising and the order of fallbacks. Source: containerd/platfor
 and the vector of compatible variants).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.lib.errors import Reason, Rejected

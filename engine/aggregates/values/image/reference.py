@@ -3,8 +3,6 @@
 Owns parsing, normalising and the familiar form. Source: distribution/reference (grammar and normalisation rules).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.lib.errors import Reason, Rejected

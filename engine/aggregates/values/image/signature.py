@@ -1,7 +1,5 @@
 """A verified signature of an image or a plugin."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.aggregates.values.ids import Digest

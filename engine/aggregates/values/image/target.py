@@ -4,8 +4,6 @@ All references point down, by digest: from a name to an index, from an index to 
 configuration and layers. Source of the idea: containerd core/images/image.go.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

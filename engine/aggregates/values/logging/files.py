@@ -1,7 +1,5 @@
 """The paths of log files that can be read back. They are Docker's paths."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -3,8 +3,6 @@
 Source: parseAddress in moby daemon/logger/{syslog,gelf,fluentd}. Raises ValueError with moby's words.
 """
 
-from __future__ import annotations
-
 import urllib.parse
 
 import msgspec

@@ -1,7 +1,5 @@
 """The options of the drivers awslogs and splunk. Pure; checks raise ValueError with moby's words."""
 
-from __future__ import annotations
-
 import urllib.parse
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ results of this module go to the log driver, never into an event. Source: moby d
 loggerutils/log_tag.go, templates.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from itertools import pairwise

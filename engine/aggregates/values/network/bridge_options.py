@@ -3,8 +3,6 @@
 Source: moby daemon/libnetwork/drivers/bridge/labels.go.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ because rules and `replay` need their properties without a kernel. A network of 
 record in the log (NetworkSettings.driver_facts).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 docs/reference/egress.md describes the syntax.
 """
 
-from __future__ import annotations
-
 import enum
 import ipaddress
 from collections.abc import Iterable, Sequence

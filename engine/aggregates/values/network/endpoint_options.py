@@ -3,8 +3,6 @@
 Source: moby daemon/libnetwork/netlabel (Ifname, EndpointSysctls), daemon/container_operations.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from engine.aggregates.values.container.sysctls import has_ipv6, sysctl_path

@@ -1,7 +1,5 @@
 """Endpoints and published ports, the values that connect a container to a network."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

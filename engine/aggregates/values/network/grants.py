@@ -1,7 +1,5 @@
 """The resources that a network plugin or an IPAM plugin holds for the engine until they are released."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """The host's network interfaces and routes, with the facts that are needed to choose addresses and subnets."""
 
-from __future__ import annotations
-
 import msgspec
 
 

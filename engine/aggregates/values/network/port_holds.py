@@ -1,7 +1,5 @@
 """Holding published ports: new connections wait while a container is replaced, instead of being refused."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ Does not know: which ports are free (aggregates/network/ports.py) and how a port
 Source: moby api/types/network/port.go, daemon/container.go (validation), daemon/container_operations.go (requests).
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -4,8 +4,6 @@ The firewall and the builder judge by the same table. Python's `is_global` is no
 releases. Source: IANA's registries of special-purpose addresses for IPv4 and IPv6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import NamedTuple

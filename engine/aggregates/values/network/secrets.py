@@ -4,8 +4,6 @@ Docker's own options are public, because the engine plans with them. For any oth
 complete options are stored beside it, encrypted.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.values.encrypted import PLACEHOLDER
 from engine.aggregates.values.volume.secrets import Options
 

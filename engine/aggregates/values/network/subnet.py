@@ -5,8 +5,6 @@ passes in what is taken, including the host's routes.
 Source: moby daemon/libnetwork/ipams/defaultipam, ipamutils, daemon/network.go (validation), netutils (MAC addresses).
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ipaddress

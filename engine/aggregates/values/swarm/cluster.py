@@ -3,8 +3,6 @@
 Source of fields and defaults: Engine API `SwarmSpec`, `NodeSpec`, `NodeDescription`; swarmkit manager/manager.go.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import NewType

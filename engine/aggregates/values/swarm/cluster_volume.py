@@ -1,7 +1,5 @@
 """Values of cluster volumes, with Docker's names in JSON. Source: Engine API `ClusterVolume`; the CSI specification."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 The driver `Overlays` sets up the kernel according to these values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

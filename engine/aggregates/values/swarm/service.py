@@ -4,8 +4,6 @@ Durations are ns. None means that the user left a setting out; the properties gi
 Source: Engine API `ServiceSpec`; the defaults are those of swarmkit api/defaults/service.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, ClassVar, NewType
 

@@ -6,8 +6,6 @@ event log stores the translated options with the volume, so that the volume can 
 longer available. Source: moby daemon/volume/local.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ Requests and events name either kind with a single string: a volume's name or an
 string into a `Volume` or a `Folder`.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

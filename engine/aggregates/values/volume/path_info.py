@@ -1,7 +1,5 @@
 """What is at a path of the host that a container binds."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Where a path of the host leads, and through which symbolic links."""
 
-from __future__ import annotations
-
 import msgspec
 
 

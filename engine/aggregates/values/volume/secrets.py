@@ -5,8 +5,6 @@ log has a placeholder for a secret value, so that validation can still see that 
 are stored beside it, encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 Source: moby daemon/server/router/build/build_routes.go.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec

@@ -4,8 +4,6 @@ Both switch protocols: after a 101 response, the connection is HTTP/2. On `/sess
 moby daemon/server/router/grpc, session.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 from quart import Blueprint, Response

@@ -4,8 +4,6 @@ For a raw stream, the copier takes over the client's socket. With a websocket, t
 because the copier does not know websockets. Source: moby daemon/server/router/container/container_routes.go.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable
 

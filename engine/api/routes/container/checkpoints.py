@@ -1,7 +1,5 @@
 """`/containers/{id}/checkpoints`, in experimental mode."""
 
-from __future__ import annotations
-
 import msgspec
 from quart import Blueprint, Response
 

@@ -1,7 +1,5 @@
 """`POST /commit`: makes an image from a container's changes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from quart import Blueprint, Response
 

@@ -1,7 +1,5 @@
 """`/containers/{id}/exec` and `/exec/{id}`: additional processes in running containers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from quart import Blueprint, Response

@@ -1,7 +1,5 @@
 """The files of a container: copy in and out, changes, export."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """`/containers/json` and `/containers/{id}/json`: `docker ps` and `docker inspect`, for the present and the past."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """`/containers`: create, start, stop, restart, kill, pause, rename, remove, prune."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """`/containers/{id}/logs`: existing and new lines, in frames or raw."""
 
-from __future__ import annotations
-
 from quart import Blueprint, Response
 
 from engine.api.http.hijack import stream_content_type

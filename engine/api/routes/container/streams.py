@@ -1,7 +1,5 @@
 """Requests about the process of a container: wait, resize, top, stats."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from quart import Blueprint, Response

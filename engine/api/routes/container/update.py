@@ -1,7 +1,5 @@
 """`/containers/{id}/update` and `/egress`: change limits, restart policy and egress list, also while it runs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from quart import Blueprint, Response
 

@@ -1,7 +1,5 @@
 """`/images/...`: list, inspect, history, tag, remove, prune. transfers.py has pull, push and the like."""
 
-from __future__ import annotations
-
 from quart import Blueprint, Response
 
 from engine.api.http.request import request

@@ -1,7 +1,5 @@
 """`/auth`, `/distribution/...`, `/images/search`: requests to a registry."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response

@@ -1,7 +1,5 @@
 """`/images/...`: pull, import, load, save, push."""
 
-from __future__ import annotations
-
 import trio
 from quart import Blueprint, Response
 

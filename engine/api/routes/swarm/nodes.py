@@ -1,7 +1,5 @@
 """`/nodes/...`: list, inspect, update, remove."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from quart import Blueprint, Response

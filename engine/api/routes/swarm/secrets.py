@@ -1,7 +1,5 @@
 """`/secrets/...` and `/configs/...`: create, list, inspect, update labels, remove."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from quart import Blueprint, Response

@@ -1,7 +1,5 @@
 """`/services/...` and `/tasks/...`."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import AsyncGenerator, AsyncIterator

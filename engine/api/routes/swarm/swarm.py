@@ -1,7 +1,5 @@
 """`/swarm/...`: this node's swarm: init, join, leave, inspect, update, unlock."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from msgspec.structs import replace

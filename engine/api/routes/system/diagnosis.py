@@ -1,7 +1,5 @@
 """`/health`, and with `--debug` the pages below `/debug`."""
 
-from __future__ import annotations
-
 import gc
 import resource
 import sys

@@ -5,8 +5,6 @@ Read-write layers and volumes are measured (engine/operations/disk_usage.py).
 Source: moby router/system/system_routes.go, daemon/disk_usage.go.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -3,8 +3,6 @@
 This is not in Docker's API; `ishmaeld doctor` uses it (docs/internals/design/recovery.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 

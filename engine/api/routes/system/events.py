@@ -4,8 +4,6 @@ An extension for clients that must not miss a message: `after=CURSOR` continues 
 has its `cursor`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
@@ -240,7 +238,7 @@ async def stream_messages(
     newest: int,
     charge: Charge | None,
     encode: Callable[[Sequence[FeedMessage], EventsQuery], Iterable[bytes]],
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the messages of a response: requested past ones, then those after the cursor `newest`, until `until`.
 
     A page is charged to the client until it is sent. Then b"" is yielded, so that no loop on the way to the socket

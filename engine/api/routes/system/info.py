@@ -1,7 +1,5 @@
 """`/_ping`, `/version`, `/info`: the engine itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

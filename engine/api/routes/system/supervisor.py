@@ -1,7 +1,5 @@
 """`/supervisor`, for `ishmaeld finish-upgrade`. This is an extension (docs/reference/api-extensions.md)."""
 
-from __future__ import annotations
-
 from quart import Blueprint, Response
 
 from engine.api.http.request import current_request

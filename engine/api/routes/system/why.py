@@ -1,7 +1,5 @@
 """`/why`: what `replay why` says, for `docker why`. This is an extension (docs/reference/api-extensions.md)."""
 
-from __future__ import annotations
-
 from quart import Blueprint, Response
 
 from engine.api.http.app import not_implemented

@@ -1,7 +1,5 @@
 """The command line of `docker backup` (docs/guides/project-backups.md)."""
 
-from __future__ import annotations
-
 import os
 import signal
 from argparse import Namespace

@@ -4,8 +4,6 @@ A source can depend on `~`, on a variable of the shell, or on a link. If it lead
 empty folder without a word, and the next backup saves that.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

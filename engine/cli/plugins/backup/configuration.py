@@ -3,8 +3,6 @@
 That is one more snapshot of restic for each run of `docker backup --all`. Functions raise CommandError and OSError.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

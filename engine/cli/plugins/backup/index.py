@@ -1,7 +1,5 @@
 """The index of a backup: a file in restic's snapshot that says what the others are, and what else a project needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 

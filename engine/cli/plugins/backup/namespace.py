@@ -3,8 +3,6 @@
 Functions and methods raise OSError.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

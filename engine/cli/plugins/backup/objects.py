@@ -1,7 +1,5 @@
 """Describes a project's containers, images, and external networks and volumes, and creates them on another engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

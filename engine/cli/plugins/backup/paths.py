@@ -1,7 +1,5 @@
 """Computes with the normalized absolute paths of a backup, and with restic's patterns for them. Pure."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable
 from itertools import takewhile

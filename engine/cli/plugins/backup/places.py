@@ -4,8 +4,6 @@ restic restores below a target that contains only the places, as mounts in a nam
 and no link of the host.
 """
 
-from __future__ import annotations
-
 import errno
 import filecmp
 import os

@@ -1,7 +1,5 @@
 """Decides where a restore writes each part of a backup, what it keeps, and why it must not begin. Pure."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import json

@@ -3,8 +3,6 @@
 The containers say which files were used, so a backup needs no options that repeat those of `docker compose up`.
 """
 
-from __future__ import annotations
-
 import os
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence

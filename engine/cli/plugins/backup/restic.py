@@ -4,8 +4,6 @@ Neither the repository's address nor its password is in a command line, or in th
 records those.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import selectors
@@ -151,7 +149,7 @@ class Restic:
         with self._reading(["--no-lock", "dump", snapshot_id, path]) as output:
             yield output
 
-    def files(self, snapshot_id: str, folder: str) -> Generator[str, None, None]:
+    def files(self, snapshot_id: str, folder: str) -> Generator[str]:
         """Yield the paths that a snapshot has below a folder, except directories and names that are not UTF-8."""
         with self._reading(["--no-lock", "ls", "--json", "--recursive", snapshot_id, folder]) as output:
             for node in map(json.loads, output):

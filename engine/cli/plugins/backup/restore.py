@@ -4,8 +4,6 @@ A backup is trusted as much as the Compose file in it, so restic restores it exa
 containers until the last step, and records what was written, so that the same command can be repeated.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -3,8 +3,6 @@
 All that exists is examined before the first write, so the restore of one project never refuses that of another.
 """
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections import Counter

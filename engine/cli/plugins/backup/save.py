@@ -1,7 +1,5 @@
 """Makes one backup. The engine takes its snapshot and records the end; this client lets restic store the files."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -4,8 +4,6 @@ Nobody watches it, and it runs as root. So the containers say what the data is. 
 their owner, and can add nothing to a backup but single files which that user can read.
 """
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Iterator, Mapping, Sequence

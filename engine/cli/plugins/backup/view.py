@@ -4,8 +4,6 @@ All of it is read-only, and no symbolic link in it is followed. So a container t
 restic reads cannot put other files of the host into the backup.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

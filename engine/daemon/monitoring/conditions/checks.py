@@ -3,8 +3,6 @@
 Each returns the problems that it finds as `Condition` objects (docs/reference/monitoring.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from os.path import basename
 

@@ -3,8 +3,6 @@
 Such a container still looks healthy, so it is reported with the warning `shared_network`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import zlib

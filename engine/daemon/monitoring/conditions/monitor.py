@@ -5,8 +5,6 @@ that returns it while it holds (checks.py), decide whether it `stops_containers`
 docs/reference/monitoring.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reports problems with upgrades, backups and snapshot restores, and containers that keep failing."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 

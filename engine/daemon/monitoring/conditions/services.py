@@ -1,7 +1,5 @@
 """The conditions of a swarm's services, which every manager reports: missing replicas, and paused updates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from engine.aggregates.swarm.service import ServiceState, UpdateState

@@ -3,8 +3,6 @@
 Every node reports its own problems. A manager also reports those of the other nodes and of tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -4,8 +4,6 @@ Each webhook has a cursor in the event log, which marks the last message that wa
 after the receiver has accepted a batch. So no message is lost if the receiver is down or the engine crashes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import httpx

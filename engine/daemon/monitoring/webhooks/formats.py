@@ -4,8 +4,6 @@ Sources: docs.ntfy.sh/publish, gotify.net/api-docs, Slack's "Formatting text for
 Webhook", and `sendMessage` in Telegram's Bot API.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, assert_never
 from urllib.parse import parse_qs, urlsplit

@@ -1,7 +1,5 @@
 """Sends one request to the URL of a webhook, or appends to its file, and remembers whether that keeps failing."""
 
-from __future__ import annotations
-
 import hmac
 import os
 from collections.abc import Awaitable, Iterator, Mapping, Sequence

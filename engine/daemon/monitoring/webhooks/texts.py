@@ -5,8 +5,6 @@ are derived from the messages of `/events`. As for any webhook, a cursor in the 
 Texts that pile up while the receiver is down are merged into one summary, and a text that it rejects is dropped.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import deque

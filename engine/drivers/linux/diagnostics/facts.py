@@ -3,8 +3,6 @@
 Values that cannot change until the next boot are cached; others are read at each call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -4,8 +4,6 @@ The engine mounts volumes with a device or a plugin while a container uses them.
 administrator's, and is never unmounted.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Each missing item is one sentence with its remedy. Drivers check the features of file systems themselves.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

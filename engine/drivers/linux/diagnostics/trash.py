@@ -1,7 +1,5 @@
 """Reports removed files that the sweeper cannot delete. Mounts among them are reported by mounts.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from engine.aggregates.values.drift import Deviation, Difference

@@ -4,8 +4,6 @@ The frontend has no limits of its own on what variables, ports or stages multipl
 too much memory or CPU time, and the engine reads only reports of a limited size from it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Sequence

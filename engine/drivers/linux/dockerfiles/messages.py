@@ -4,8 +4,6 @@ The worker reports a `Report`. The engine answers each question with one line of
 `Answer`. Graphs travel as BuildKit's `Definition`, so the engine checks them like the graphs of a client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Worker tasks that evaluate a Dockerfile, or the instructions of `docker commit --change`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import partial

@@ -4,8 +4,6 @@ The runtime applies profiles by name, this one or a user's. The rules have the s
 profiles/apparmor/template.go): they forbid what root in a container must not do, even if another protection has a gap.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tells one boot of the host from another."""
 
-from __future__ import annotations
-
 import functools
 
 

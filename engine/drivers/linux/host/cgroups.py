@@ -3,8 +3,6 @@
 Reads /proc and /sys once, and returns a frozen value for pure functions.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Sequence

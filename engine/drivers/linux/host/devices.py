@@ -1,7 +1,5 @@
 """Reads the host's device nodes from /dev."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -4,8 +4,6 @@ It is a process of its own, because an explanation can fold the whole log. That 
 in its memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

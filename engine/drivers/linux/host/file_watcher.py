@@ -1,7 +1,5 @@
 """Watches configuration files of the host, which programs edit, replace, or turn into symbolic links."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The instance is shared, because the kernel allows a user only 128 of them by def
 Source: inotify(7).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

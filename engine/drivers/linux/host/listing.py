@@ -1,7 +1,5 @@
 """Lists directories of /dev, /proc and /sys, in which any entry can vanish before it is read."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The user's arguments determine the columns; only the PID column is required. Source: moby daemon/top_unix.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

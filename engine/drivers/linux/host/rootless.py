@@ -4,8 +4,6 @@ The supervisor outlives the engine, so its namespaces are joined if it runs. Oth
 keeps its pid, its descriptors and the host's network. See docs/internals/design/rootless.md.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pwd
@@ -106,7 +104,7 @@ def _join_supervisor(exec_root: str) -> bool:
                     return False
                 kernel.setns(pidfd.fileno(), _NAMESPACES)
             os.setresgid(0, 0, 0)  # After `newgrp`, the process has a group that the namespace does not have.
-        except (FileNotFoundError, ConnectionRefusedError, ProcessLookupError):
+        except FileNotFoundError, ConnectionRefusedError, ProcessLookupError:
             return False
         except OSError as error:
             raise ConfigError(f"cannot join the supervisor in {exec_root}: {error}") from error

@@ -1,7 +1,5 @@
 """SELinux on the host: the labels that its policy has for containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine.aggregates.values.container.selinux import SecurityLabels

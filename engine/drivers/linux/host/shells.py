@@ -1,7 +1,5 @@
 """Passes a signal on to the programs of a shell that would not do so itself, as in `sh -c "redis-server; echo"`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

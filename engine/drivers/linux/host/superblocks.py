@@ -1,7 +1,5 @@
 """Tells a file system that has stayed mounted from one that was mounted again."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

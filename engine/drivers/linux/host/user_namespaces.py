@@ -9,8 +9,6 @@ library's sleep, and is killed after its namespaces were opened. If the engine d
 and exits.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

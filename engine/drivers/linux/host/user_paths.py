@@ -7,8 +7,6 @@ for a dead share, they cost one thread, and paths on other mounts are not delaye
 A path is followed one mount at a time, because a symbolic link on a healthy file system may lead to a dead one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -235,7 +233,7 @@ class _Walk:
                 self._targets[self._unfinished.pop()[0]] = candidate
             try:
                 self._resolved = candidate if candidate in self._mounts else self._follow(candidate)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._resolved = candidate
                 return True  # the caller's own call fails in the same way
             mount = self._resolved

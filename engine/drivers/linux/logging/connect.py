@@ -3,8 +3,6 @@
 The writer makes later connections (linux/supervisor/logs/dial.py). Error messages are those of Go's `net.Dial`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -5,8 +5,6 @@ and `x.1` to `x.2`, and may compress them; a single file is replaced. Files are 
 rotation meanwhile can only make a file appear twice, which its inode shows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import os

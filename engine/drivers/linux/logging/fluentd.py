@@ -1,7 +1,5 @@
 """The driver fluentd: converts its options for the writer (linux/supervisor/logs/fluentd.py)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from engine.aggregates.container import log_options

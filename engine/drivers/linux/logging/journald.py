@@ -1,7 +1,5 @@
 """The driver journald: the fields of a container's entries in the journal (linux/supervisor/logs/journald.py)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from engine.aggregates.container import log_options

@@ -3,8 +3,6 @@
 linux/supervisor/logs/json_file.py encodes them.
 """
 
-from __future__ import annotations
-
 import json
 from typing import IO, Any
 
@@ -67,7 +65,7 @@ class JsonFileFormat:
         self._rest = data[cut:]
         try:
             return self._decoder.decode_lines(data[:cut])
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             return self._salvage(data[:cut])
 
     def _salvage(self, data: bytes) -> list[LogEntry]:
@@ -82,7 +80,7 @@ class JsonFileFormat:
                 try:
                     entries.append(self._decoder.decode(piece))
                     break
-                except (msgspec.MsgspecError, UnicodeDecodeError):
+                except msgspec.MsgspecError, UnicodeDecodeError:
                     continue
         return entries
 
@@ -112,5 +110,5 @@ class JsonFileFormat:
         """Return the time in the first entry; "" if it cannot be decoded."""
         try:
             return msgspec.json.decode(head.partition(b"\n")[0], type=_Timed).time
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return ""

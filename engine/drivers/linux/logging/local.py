@@ -3,8 +3,6 @@
 linux/supervisor/logs/local.py has the format. Caches of other drivers have the same one.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping
 from typing import IO, Any
@@ -173,7 +171,7 @@ class LocalFormat:
                     case 6, bytes():
                         pair = {number: value for number, value, _, _ in fields(value) if isinstance(value, bytes)}
                         attrs[pair.get(1, b"").decode()] = pair.get(2, b"").decode()
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             return None
         timestamp = fixed_time_of(time_ns)
         if not partial and prefix:

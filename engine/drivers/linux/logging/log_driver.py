@@ -1,7 +1,5 @@
 """A log driver: the record that all parts of the engine know, and the plan for its writer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

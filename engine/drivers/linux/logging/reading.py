@@ -8,8 +8,6 @@ Batches are small enough that the interpreter's lock is released every few milli
 that a follower finds in the page cache are read on the event loop, because a trip to a thread costs more than they do.
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 import os
@@ -161,7 +159,7 @@ class FileLogs:
         render: Callable[[list[LogEntry]], T],
         ended: Callable[[], Awaitable[object]] | None = None,
         charge: Charge | None = None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """See engine/drivers/interfaces/logs.py."""
         history = History(log, query, charge)
         directory = os.path.dirname(log.path)
@@ -199,7 +197,7 @@ class FileLogs:
         render: Callable[[list[LogEntry]], T],
         watch: Watch,
         ended: Callable[[], Awaitable[object]] | None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         await self._in_thread(history.open)
         yield render([])
         # Measured with trio's clock, because the host's clock can be set while a client follows.

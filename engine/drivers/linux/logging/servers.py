@@ -3,8 +3,6 @@
 The writer's outlet uses both (linux/supervisor/logs/outlet.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The drivers awslogs, gcplogs and splunk: the plan with which a writer reaches their shipper."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The driver syslog: converts its options for the writer (linux/supervisor/logs/syslog.py)."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

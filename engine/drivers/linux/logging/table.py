@@ -4,8 +4,6 @@ bootstrap.py passes the table to the runtime, and the drivers' records to the ru
 also has a writer in supervisor/logs, because the supervisor cannot import modules of the engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Owns: bridges (identified by their marks, marks.py), and the inventory of the en
 (sandboxes.py). Networks of the drivers host and null need nothing from the kernel.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

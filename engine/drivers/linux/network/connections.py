@@ -4,8 +4,6 @@ Each one takes a slot in the name of its client. When no slot is free, the clien
 was idle longest. A client therefore cannot lock others out, and cannot end their connections by opening more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 

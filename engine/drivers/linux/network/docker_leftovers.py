@@ -3,8 +3,6 @@
 Source: moby daemon/libnetwork/drivers/bridge/internal/{iptabler,nftabler}.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 

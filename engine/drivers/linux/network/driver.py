@@ -1,7 +1,5 @@
 """The whole Linux network driver, which bootstrap.py creates and runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

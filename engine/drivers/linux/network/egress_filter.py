@@ -3,8 +3,6 @@
 This module is outside the package `egress` because it imports `Kernel`, which imports that package.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os
@@ -77,7 +75,7 @@ class LinuxEgressFilter:
     async def resolve(self, name: str) -> tuple[Address, ...]:
         try:
             answers = await trio.socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return ()
         return tuple(ipaddress.ip_address(answer[4][0]) for answer in answers)
 

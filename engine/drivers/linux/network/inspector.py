@@ -4,8 +4,6 @@ Owns: classifying differences, and selecting the repair. Does not know: the insi
 container may change, and links without the engine's name or mark.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

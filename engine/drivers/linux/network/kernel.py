@@ -4,8 +4,6 @@ Owns: the threads, the host-side sockets (created by the link thread, and theref
 firewall. Does not know: networks and endpoints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

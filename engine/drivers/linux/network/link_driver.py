@@ -1,7 +1,5 @@
 """The interface of a network driver without bridges."""
 
-from __future__ import annotations
-
 import socket
 from typing import Protocol
 

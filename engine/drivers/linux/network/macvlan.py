@@ -3,8 +3,6 @@
 Source: linux/if_link.h; moby daemon/libnetwork/drivers/macvlan.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.values.network.drivers import MACVLAN
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.netlink.links import Attributes

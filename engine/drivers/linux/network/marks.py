@@ -4,8 +4,6 @@ Links have an alias with the ids of the network and the engine. A running engine
 its id, which disappears with its process.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import time

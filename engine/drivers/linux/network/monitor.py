@@ -6,8 +6,6 @@ batches, with message classes that decode only the few fields that matter here.
 Source: netlink(7), rtnetlink(7), linux/netfilter/nf_tables.h.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable

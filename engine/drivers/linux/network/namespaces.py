@@ -6,8 +6,6 @@ module, never on the event loop's, and each job ends in the thread's original na
 Namespaces have no names, only file descriptors, so an engine that dies leaves none behind.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import os

@@ -8,8 +8,6 @@ physical network.
 Source: moby daemon/libnetwork/drivers/{macvlan,ipvlan}.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

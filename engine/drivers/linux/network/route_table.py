@@ -1,7 +1,5 @@
 """The host's routes, from /proc. That is cheap enough to repeat, unlike decoding a netlink dump."""
 
-from __future__ import annotations
-
 import ipaddress
 import sys
 from collections.abc import Collection, Iterator

@@ -3,8 +3,6 @@
 bootstrap.py passes the table to the Linux driver. All other parts of the engine get the records from `Networks`.
 """
 
-from __future__ import annotations
-
 from engine.drivers.linux.network.ipvlan import Ipvlan
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.macvlan import Macvlan

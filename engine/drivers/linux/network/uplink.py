@@ -4,8 +4,6 @@ An ordinary user may not create interfaces on the host. slirp4netns or pasta rea
 namespace, and repeats them through ordinary sockets. Neither leads to the host's loopback addresses.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -4,8 +4,6 @@ Owns the conversion of limits, and the device rules that every container gets. L
 and HostFacts tells what the host lacks. Does not access the file system.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache

@@ -5,8 +5,6 @@ and closed to others. A file with the container's id marks it as a copy: nothing
 Everything here blocks and raises OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -3,8 +3,6 @@
 CRIU writes by path and as root, so it only ever writes below the data root. checkpoint_copies.py does the rest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -8,8 +8,6 @@ process belongs to the container if it is in that cgroup, or below it. The whole
 with a delegated cgroup, can give any name to cgroups of their own.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -5,8 +5,6 @@ passing on notifications. Does not know the meaning of other requests. If the co
 with a retriable DriverError, and `open` makes a new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

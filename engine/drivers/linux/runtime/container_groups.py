@@ -3,8 +3,6 @@
 The supervisor creates and removes them (server/container_cgroups.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ The copier works only with descriptors that it is given. It sees the host's libr
 because it imports `ssl` only when a log server needs it.
 """
 
-from __future__ import annotations
-
 import os
 
 from engine.drivers.linux import supervisor

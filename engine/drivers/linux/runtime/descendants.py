@@ -4,8 +4,6 @@ A cgroup for each exec would also hold daemons. But it would slow down every exe
 cgroups could move processes out of it. Source: proc_pid_stat(5), credentials(7).
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import suppress
 

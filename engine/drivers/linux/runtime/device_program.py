@@ -4,8 +4,6 @@ In an OCI spec, a later rule overrides an earlier one. The program therefore tes
 ends with the first match.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ to DriverError with Docker's messages. supervisor/ does the actual work.
 its processes are reported as exits with code 255, because their status is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

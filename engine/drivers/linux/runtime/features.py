@@ -1,7 +1,5 @@
 """The features of the native runtime, as an OCI runtime prints them. Source: runtime-spec features.md."""
 
-from __future__ import annotations
-
 import msgspec
 
 from engine.drivers.linux.runtime.mount_options import FLAGS, PROPAGATION, RECURSIVE_ATTRIBUTES

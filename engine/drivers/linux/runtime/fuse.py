@@ -6,8 +6,6 @@ that are bound into it. But every connection has an owner, the mount's `user_id`
 namespace of the process that mounts. Source: Linux Documentation/filesystems/fuse.rst, "Control filesystem".
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -4,8 +4,6 @@ The gate is a pipe. The process reads one byte from it before its first mount. O
 the process reads the end of the file, and exits, if the engine fails, is cancelled or dies.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

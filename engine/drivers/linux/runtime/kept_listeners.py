@@ -4,8 +4,6 @@ A bind mount of a socket's file stays with that socket. If the next engine bound
 containers could never connect again. The supervisor lives as long as those containers, so it keeps the sockets open.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 
@@ -33,7 +31,7 @@ def _take(path: str) -> list[socket.socket]:
                 (sequence, _, _), fds = received
                 if sequence:  # Otherwise it is a notification.
                     return [socket.socket(fileno=fd) for fd in fds]
-        except (FileNotFoundError, ConnectionError):
+        except FileNotFoundError, ConnectionError:
             pass  # There is no supervisor, or it has just ended.
         except OSError as error:
             _logger.warning("cannot get the sockets that the supervisor keeps: %s", error)

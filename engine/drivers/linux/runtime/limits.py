@@ -4,8 +4,6 @@ Owns: the order of writes that the kernel accepts, undoing them after an error, 
 limit. With cgroup v2, the kernel would kill the container instead of refusing a limit below its usage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

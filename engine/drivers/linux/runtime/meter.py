@@ -4,8 +4,6 @@ A client may request statistics of all containers every second. Therefore the fi
 again stay open, and one thread reads all containers in one pass.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import time

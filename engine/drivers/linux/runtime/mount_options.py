@@ -1,7 +1,5 @@
 """Parses mount options of an OCI spec: flags, attributes, propagation, and options for the file system. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 

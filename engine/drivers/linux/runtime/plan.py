@@ -5,8 +5,6 @@ plan. If the native runtime does not support something, DriverError(NOT_IMPLEMEN
 happens.
 """
 
-from __future__ import annotations
-
 import resource
 import shlex
 import shutil

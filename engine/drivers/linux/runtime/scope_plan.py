@@ -6,8 +6,6 @@ files again at any time (`systemctl daemon-reload`), so it gets the same values 
 Source: opencontainers/cgroups systemd/v2.go, systemd/devices.go; systemd.resource-control(5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

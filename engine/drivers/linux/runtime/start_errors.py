@@ -1,7 +1,5 @@
 """Docker's messages and exit codes for a process that could not be started. Clients match them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ a wait for a dead network share, so the engine waits for the same disk, and then
 Source: proc_pid_status(5), proc_pid_wchan(5).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ socket if no bus runs. A rootless engine uses its user's bus.
 Source: org.freedesktop.systemd1(5).
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Iterable

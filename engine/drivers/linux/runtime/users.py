@@ -5,8 +5,6 @@ cached results, so that most starts and execs need no worker. It finds them in t
 below /proc/PID/root, where the container decides what is mounted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat
@@ -123,7 +121,7 @@ class LinuxIdentities:
         limiter = self._own_limiters.setdefault(container_id, trio.CapacityLimiter(WORKERS_PER_CONTAINER))
         try:
             process = os.open(f"/proc/{pid}", _DIRECTORY)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             raise not_running(_OPERATION, container_id) from None
         with closing_fd(process), container_deadline(_OPERATION):
             call = LOOK_UP_IN_RUNNING(

@@ -1,7 +1,5 @@
 """The cgroup of one sandbox, with limits on memory and processes, on either version of cgroups."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

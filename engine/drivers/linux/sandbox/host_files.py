@@ -1,7 +1,5 @@
 """The files of the host that a confined process needs to load code, look up names and check certificates."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -3,8 +3,6 @@
 A worker is not trusted: its reports are bounded, and it is dead before its caller gets the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -221,7 +219,7 @@ class Worker(Generic[T]):
             try:
                 report = json.loads(line)
                 error = msgspec.convert(report["error"], _Error) if "error" in report else None
-            except (ValueError, TypeError, RecursionError, msgspec.ValidationError):
+            except ValueError, TypeError, RecursionError, msgspec.ValidationError:
                 report = None
             if not isinstance(report, dict):
                 self._crash_output = (self._crash_output + b" " + line)[-_CRASH_OUTPUT_BYTES:]

@@ -1,7 +1,5 @@
 """What a sandboxed process may do: capabilities, system calls, network and limits."""
 
-from __future__ import annotations
-
 import enum
 import errno
 import fcntl

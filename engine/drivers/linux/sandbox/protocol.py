@@ -9,8 +9,6 @@ A worker reports on stderr, one object per line. The last one is {"result": ...}
 {"progress": n}, {"ready": true}, {"found": {...}} or {"message": ...}. Anything else is the traceback of a crash.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any, Literal, TypedDict

@@ -1,7 +1,5 @@
 """The root of a worker, with only the trees of its task: binds and overlays. All functions raise OSError."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ One child is forked ahead of time and waits for the next task, because forking t
 a shared limit on memory have their own such child, because its cgroup lies below the shared one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import fcntl

@@ -1,7 +1,5 @@
 """The trees that a task is given. They may stand anywhere in its fields; the task finds a path in its root there."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The life of a worker, a child of the fork server: it enters its root, confines itself, and runs one task."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

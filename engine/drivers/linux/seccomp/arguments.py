@@ -7,8 +7,6 @@ data/argument-bits.json has the widths for 64-bit programs, for the calls that h
 of the declared types, except where the kernel declares a `long` and uses only its lower half, as for clone's flags.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

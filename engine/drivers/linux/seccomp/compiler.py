@@ -8,8 +8,6 @@ libseccomp is not used, because it is slower and writes longer programs (docs/in
 SCMP_ACT_NOTIFY needs a listener and is refused.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import struct

@@ -1,7 +1,5 @@
 """The fields of the tasks that verify signatures. Each signature is an `UnverifiedSignature` as JSON data."""
 
-from __future__ import annotations
-
 from typing import Any, Generic, TypedDict, TypeVar
 
 Tree = TypeVar("Tree")

@@ -3,8 +3,6 @@
 Sources: sigstore/cosign specs/SIGNATURE_SPEC.md and BUNDLE_SPEC.md.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 This is the only module that uses private names of that library (tests/architecture/test_adapters.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """Verifies signatures that were made with a key. Runs in a worker."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ library sigstore does not compare that with the time of a signature. Runs in a w
 Source: sigstore/protobuf-specs protos/sigstore_trustroot.proto.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from datetime import UTC, datetime
@@ -49,7 +47,7 @@ def _has_issued(authority: Fields, certificate: x509.Certificate) -> bool:
     for encoded in authority["certChain"]["certificates"]:
         try:
             certificate.verify_directly_issued_by(x509.load_der_x509_certificate(b64decode(encoded["rawBytes"])))
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             continue
         return True
     return False

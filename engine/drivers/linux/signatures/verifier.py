@@ -1,7 +1,5 @@
 """Hands signatures to workers, so that the engine neither parses them nor imports the libraries for them."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import importlib.util

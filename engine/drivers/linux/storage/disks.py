@@ -1,7 +1,5 @@
 """Implements `Disks`. Mounts are found in the kernel's table, so a share that is mounted on a volume is not touched."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -4,8 +4,6 @@ Owns the files `storage-driver` and `storage-driver-xattrs` of the data root. La
 the driver of a data root with layers cannot change. Source for the order: moby daemon/graphdriver/driver.go New.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Converts OSError to DriverError."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager

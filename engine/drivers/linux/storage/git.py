@@ -4,8 +4,6 @@ git and ssh have the network and no capability. Of the host, they see its progra
 certificates, read-only.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

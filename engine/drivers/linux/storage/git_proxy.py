@@ -4,8 +4,6 @@ git follows redirects and the URLs of submodules by itself. The proxy sees each 
 before any look-up. Source: RFC 1928, RFC 1929.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import os

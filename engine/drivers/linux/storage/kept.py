@@ -1,7 +1,5 @@
 """Implements `KeptFiles`: the folders of removed volumes in `kept`, on the file system of `volumes` (paths.py)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Measures the sizes of directory trees in a worker: one task for many trees."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 

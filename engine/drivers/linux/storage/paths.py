@@ -7,8 +7,6 @@ A rename cannot leave a mount or a btrfs subvolume. A folder that is one therefo
 `volumes` also its own `.kept` and `.snapshots`. No object has a name that begins with a dot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

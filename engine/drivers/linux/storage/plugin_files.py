@@ -3,8 +3,6 @@
 Archives are unpacked by workers, with the checks of image layers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

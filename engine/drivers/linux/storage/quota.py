@@ -5,8 +5,6 @@ it is empty, because new files inherit its project. Sources: linux/dqblk_xfs.h, 
 daemon/internal/quota/projectquota.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Limits how many heavy tasks run at once, without letting slow ones block all others."""
 
-from __future__ import annotations
-
 import trio
 
 PATIENCE_S = 5.0

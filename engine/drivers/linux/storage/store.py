@@ -3,8 +3,6 @@
 Owns the order at the start (delete temporary files, repair layers) and the sweeper, a task for the root nursery.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The tasks are in `tasks/` and run in the sandbox (engine/drivers/linux/sandbox).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable

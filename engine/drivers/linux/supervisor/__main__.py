@@ -5,8 +5,6 @@ Its stdin has its build and the sandbox of the copier. The command returns 0 whe
 error it returns 1 with a message on stderr; 2 if it was killed before it could report.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import fcntl
 import gc

@@ -4,8 +4,6 @@ Owns: directories, the first writes, OOM counts, leftovers. The plan names files
 (engine/drivers/linux/runtime/cgroup_plan.py).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal
@@ -224,7 +222,7 @@ def _has_subgroups(directory: str) -> bool:
 def _oom_kills(path: str) -> int:
     try:
         return sum(int(line[9:]) for line in _read(path).splitlines() if line.startswith(b"oom_kill "))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

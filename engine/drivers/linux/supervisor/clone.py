@@ -5,8 +5,6 @@ child. In a process with threads, such a call would stop them all while it waits
 this module out of the engine.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

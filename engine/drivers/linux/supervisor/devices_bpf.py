@@ -1,7 +1,5 @@
 """Attaches a device program to a v2 cgroup with bpf(2). The engine compiles the program (device_program.py)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -4,8 +4,6 @@ The child has only standard streams and a socket for the result. If it had a cop
 stay open. The supervisor reaps it like any other child.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Helpers for id-mapped mounts, which the supervisor and the sandbox's workers share. They raise OSError."""
 
-from __future__ import annotations
-
 import errno
 import os
 

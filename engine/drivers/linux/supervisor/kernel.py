@@ -7,8 +7,6 @@ Some of these exist in the standard library, but only if Python was compiled wit
 such as those of conda-forge, lack them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

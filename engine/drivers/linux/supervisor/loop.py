@@ -4,8 +4,6 @@ An exception in a handler is written to stderr (supervisor.log) and affects noth
 containers must not end.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -4,8 +4,6 @@ The supervisor's socket cannot show that: the next engine may have another exec 
 deleted. This is a POSIX lock, which children do not inherit, and which ends before a dying process's socket closes.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -1,7 +1,5 @@
 """Messages for features of the kernel that a host lacks or withholds. Each names the feature and the remedy."""
 
-from __future__ import annotations
-
 import errno
 import os
 

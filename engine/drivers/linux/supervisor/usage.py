@@ -5,8 +5,6 @@ The supervisor does this when it reaps the container, because no engine may be r
 an exit must be reported in any case.
 """
 
-from __future__ import annotations
-
 import os
 
 from . import cgroups, kernel

@@ -4,8 +4,6 @@ Nothing is remembered between calls, because a plugin may be restarted or upgrad
 specification; the paths are those of swarmkit agent/csi.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

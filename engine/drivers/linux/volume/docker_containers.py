@@ -4,8 +4,6 @@ dockerd is not asked: a request would start one that is stopped, and one that ha
 moby daemon/container/container.go, and `bundleDir` in libcontainerd/remote/client.go.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import logging
@@ -123,7 +121,7 @@ def _lives(container_id: str, container: _Container) -> bool:
     """Whether the recorded process exists and is the container's. dockerd does not record an exit while it is down."""
     try:
         return container_id.encode() in Path(f"/proc/{container.state.pid}/cgroup").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

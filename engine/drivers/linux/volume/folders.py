@@ -3,8 +3,6 @@
 A restore overwrites them as root, so this errs on refusal. The functions block, and raise DriverError and OSError.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Sequence
@@ -71,7 +69,7 @@ def examine(path: str, real_path: str, roots: Sequence[str], volumes: str) -> Pa
     try:
         trigger_automount(real_path)
         mode = os.lstat(real_path).st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return PathInfo(_zone_of(path, Folder(real_path), roots, volumes), exists=False)
     if stat.S_ISDIR(mode):
         return PathInfo(_zone_of(path, Folder(real_path), roots, volumes))

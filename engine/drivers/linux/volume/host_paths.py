@@ -1,7 +1,5 @@
 """Sources of bind mounts: a missing one is created for `-v`, and refused for `--mount`."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os
@@ -96,7 +94,7 @@ def _problem_of_source(path: str) -> str:
     """Return why a path cannot be bound; "" if it can."""
     try:
         os.stat(path)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return f"bind source path does not exist: {path}"
     except OSError as error:
         return f"stat {path}: {os.strerror(error.errno or 0).lower()}"

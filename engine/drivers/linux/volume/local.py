@@ -5,8 +5,6 @@ at first use, found again after a restart, and removed after its last user has s
 Options are passed with each call. Source: moby daemon/volume/local/{local,local_unix}.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ If the exec root is on a disk, a tmpfs is mounted on the folder while it has fil
 system that others share, such as /dev/shm, will not do: containers can be given access to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Owns the valid combinations of options, and the table of mount flags. Sources: m
 moby/sys/mount flags_linux.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ The rest of the engine therefore treats such a volume like a local one with a de
 whole engine. A marker next to `_data` is written before `Mount`, so that `Unmount` follows even after a crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Gives the source of a mount with the option `z` or `Z` a container's SELinux label."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -39,7 +37,7 @@ def _label_below(path: str, value: bytes) -> None:
     """Label by descriptors, because a container may replace a folder of the tree by a link meanwhile."""
     try:
         root = os.open(path, DIRECTORY)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     with closing_fd(root):
         with Walk(root) as walk:

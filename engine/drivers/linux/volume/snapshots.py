@@ -8,8 +8,6 @@ Snapshots that are never exchanged share unchanged files as hard links. Only the
 the originals that their files equal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -194,7 +192,7 @@ class LinuxSnapshotFiles:
     async def real_path(self, path: str) -> str:
         try:
             return (await user_paths.resolve(path)).real_path
-        except (ValueError, RecursionError):  # The kernel refuses a zero byte, and so long a chain of links, too.
+        except ValueError, RecursionError:  # The kernel refuses a zero byte, and so long a chain of links, too.
             return path
 
     async def copy(
@@ -220,7 +218,7 @@ class LinuxSnapshotFiles:
             ]
             with as_driver_error("create snapshot"):
                 call = COPY_VOLUMES(
-                    trees=await on_disk(list, map(self._trees, copies, targets)),
+                    trees=await on_disk(list, map(self._trees, copies, targets, strict=False)),
                     live=None if freeze is None else await trio.to_thread.run_sync(_direct_writers),
                     room_bytes=_room_bytes(os.statvfs(place)),
                     has_reflinks=await on_disk(_has_reflinks, place),
@@ -259,7 +257,7 @@ class LinuxSnapshotFiles:
                 await worker.feed(archive)
                 return await worker.outcome()
 
-    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes]:
         trees: dict[str, Mounted] = {
             name: Bind(f"{self._folder(snapshot_id)}/_data", id_map=encode_id_map(self._id_map))
             for name, snapshot_id in snapshot_ids.items()
@@ -268,7 +266,7 @@ class LinuxSnapshotFiles:
 
     def changes(
         self, snapshot_id: str, present: VolumeName | Folder, left_out: Sequence[str] = ()
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present, left_out)))
 
     async def rehearse_restore(
@@ -331,7 +329,7 @@ class LinuxSnapshotFiles:
                 await on_disk(self._layout.discard, folder)
             raise
 
-    async def _output_of(self, call: Call[None]) -> AsyncGenerator[bytes, None]:
+    async def _output_of(self, call: Call[None]) -> AsyncGenerator[bytes]:
         async with self._workers.start(call, stdout=PIPE) as worker:
             assert worker.stdout is not None, "PIPE was requested"
             while chunk := await worker.stdout.receive_some(_CHUNK_BYTES):

@@ -1,7 +1,5 @@
 """The available volume drivers. A new driver is one file and one line here."""
 
-from __future__ import annotations
-
 from engine.aggregates.values.volume.drivers import LOCAL, VolumeDriver
 
 VOLUME_DRIVERS: tuple[VolumeDriver, ...] = (LOCAL,)

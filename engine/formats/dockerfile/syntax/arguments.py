@@ -1,7 +1,5 @@
 """Splits a joined line into keyword, flags and arguments. Each instruction has its own syntax."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 
@@ -162,7 +160,7 @@ def _json(text: str) -> Arguments | None:
         return None
     try:
         elements = json.loads(text, parse_constant=_no_constant, parse_int=float)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not all(isinstance(element, str) for element in elements):
         raise DockerfileSyntaxError("when using JSON array syntax, arrays must be comprised of strings only")

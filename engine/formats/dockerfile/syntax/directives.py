@@ -3,8 +3,6 @@
 These are `# syntax=`, `# escape=` and `# check=`. An unknown directive ends the search, and so does any other line.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 
@@ -70,7 +68,7 @@ def syntax(data: bytes) -> Directive | None:
         return comment
     try:
         document = json.loads(rest)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     value = document.get("syntax") if isinstance(document, dict) else None
     return Directive(name="syntax", value=value, ranges=lines(line, line)) if isinstance(value, str) else None

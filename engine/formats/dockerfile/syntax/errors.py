@@ -1,7 +1,5 @@
 """Errors in a Dockerfile: the message, and the positions that are added while they are raised."""
 
-from __future__ import annotations
-
 from engine.formats.llb.graph import Position, Range
 
 Ranges = tuple[Range, ...]

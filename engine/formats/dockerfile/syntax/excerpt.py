@@ -1,7 +1,5 @@
 """Prints the lines of a Dockerfile around an error. Source: BuildKit's solver/errdefs/source.go."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from engine.formats.dockerfile.syntax.errors import Ranges

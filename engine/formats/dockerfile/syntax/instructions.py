@@ -4,8 +4,6 @@ Owns: the flags and the number of arguments of each instruction, and the error m
 convert.py replaces them when their values are known. Source: BuildKit's frontend/dockerfile/instructions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ Owns everything that depends on lines; instructions.py interprets the arguments.
 frontend/dockerfile/parser, whose sample files are rewritten in tests/unit/formats/dockerfile/test_lines.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 

@@ -4,8 +4,6 @@ Rules, messages and URLs are BuildKit's (frontend/dockerfile/linter/ruleset.go).
 check=skip=RULE,...;error=true;experimental=RULE,...`, an instruction with the same comment directly above it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 A mount is parsed twice, because all options except `from` may contain variables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -8,8 +8,6 @@ Patterns of `${a#p}` use RE2. Results have no limit here, although `ENV a=$a$a` 
 in the sandbox (engine/drivers/linux/dockerfiles).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 

@@ -5,8 +5,6 @@ containers, its volumes, and the ingress ports of all services. If a plugin prov
 item for it until the task starts. The dispatcher adds the plugin's value to that item.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping

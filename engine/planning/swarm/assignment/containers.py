@@ -3,8 +3,6 @@
 Source: moby daemon/cluster/executor/container (container.go, controller.go).
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

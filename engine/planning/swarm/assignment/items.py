@@ -1,7 +1,5 @@
 """What a node is assigned: items by key. A manager sends only the items that have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TypeVar
 

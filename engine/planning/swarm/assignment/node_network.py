@@ -3,8 +3,6 @@
 That covers DNS names, the virtual addresses of services, tunnels to other nodes, and the routing mesh.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Only the leader allocates, one transaction after the other, so its views show all that is taken.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence

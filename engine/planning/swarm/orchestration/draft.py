@@ -4,8 +4,6 @@ Each command is applied at once to the draft's copy of the states, by the same d
 therefore sees the work of earlier planners, and one commit can create a task, place it and give it addresses.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Shuts down tasks whose node is lost or drained, or no longer satisfies their placement constraints."""
 
-from __future__ import annotations
-
 from bisect import bisect
 
 from engine.aggregates.swarm.node import NO_ASSIGNMENTS, SILENT, STOPPED, NodeState, NodeStatus

@@ -4,8 +4,6 @@ A plan depends only on the views and the time. The state of `Orchestrator` is on
 new leader can start with an empty one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Publishes each cluster volume on the nodes of its tasks (docs/internals/design/cluster-volumes.md)."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Cleans up after swarm services: old tasks, unused revisions of specs, and removed services with no task left."""
 
-from __future__ import annotations
-
 from engine.aggregates.swarm.service import DropRevisions, ReportServiceRemoved
 from engine.aggregates.swarm.task import Phase, RemoveTask
 from engine.aggregates.values.swarm.cluster import SwarmSpec

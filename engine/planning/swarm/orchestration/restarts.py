@@ -4,8 +4,6 @@ Such a replacement carries the earlier restart attempts of its slot (replica), u
 they are not forgotten when the leader changes or old tasks are removed.
 """
 
-from __future__ import annotations
-
 from engine.aggregates.swarm.service import UpdateState
 from engine.aggregates.swarm.task import Phase, TaskOrigin, TaskState
 from engine.aggregates.values.swarm.cluster import SECOND_NS

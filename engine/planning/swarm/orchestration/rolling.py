@@ -4,8 +4,6 @@ The progress is read from the tasks: a slot is being updated while its new task 
 delay after that. With `start-first` the old task stays until a new one runs, however often the new one fails.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from engine.aggregates.swarm.service import ReportUpdate, RollBackService, ServiceState, UpdateProgress, UpdateState

@@ -4,8 +4,6 @@ Filters remove the nodes that cannot take a task. The others form a tree with on
 a heap in each branch, so that a choice takes logarithmic time. Messages are those of swarmkit manager/scheduler.
 """
 
-from __future__ import annotations
-
 import functools
 import heapq
 from collections import Counter

@@ -4,8 +4,6 @@ A slot is one replica of a replicated service, one required completion of a job,
 runs again whenever its spec changes.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

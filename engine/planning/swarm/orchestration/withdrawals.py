@@ -1,7 +1,5 @@
 """Decides when a task that is to be stopped has left the load balancers of all nodes."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Collection, Mapping
 

@@ -5,8 +5,6 @@ then, and running a command twice is worse than not running it. If that engine f
 exit, it reports exit code 137.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager

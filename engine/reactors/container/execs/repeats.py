@@ -6,8 +6,6 @@ repeat that runs long or is killed, and now and then a count. Such a repeat is r
 in one transaction. From then on it is an ordinary exec.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

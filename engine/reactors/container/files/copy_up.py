@@ -5,8 +5,6 @@ pending, and the client waits for the result. If the engine crashes, the next en
 fails, the container is removed.
 """
 
-from __future__ import annotations
-
 import logging
 
 from engine.aggregates.container.commands import ReportVolumesFilled

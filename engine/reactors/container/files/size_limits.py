@@ -4,8 +4,6 @@ The usage includes the writable layer and anonymous volumes. This module also ki
 privileged only inside its own user namespace) if it has created too many cgroups.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

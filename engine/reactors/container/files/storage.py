@@ -1,7 +1,5 @@
 """Creates and deletes what a container has on disk, and prepares the sources of its mounts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Makes the file tree of a container available, running or not, and copies archives into it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

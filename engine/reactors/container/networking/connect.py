@@ -4,8 +4,6 @@ The container's IP address is reserved in the event log together with the reques
 sets up the network interface. If that fails, the address is released.
 """
 
-from __future__ import annotations
-
 import logging
 
 from msgspec.structs import replace

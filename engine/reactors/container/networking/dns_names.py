@@ -1,7 +1,5 @@
 """Configures the engine's embedded DNS server: the names on each network, and the networks a container may query."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from engine.aggregates.catalog import NETWORK, PORTS

@@ -3,8 +3,6 @@
 Connection attempts that a container's list refuses or only observes are counted, and recorded in the event log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """A container's /etc/hosts, /etc/hostname and /etc/resolv.conf, which are written on the host and bind-mounted."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 

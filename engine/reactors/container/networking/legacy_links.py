@@ -10,8 +10,6 @@ start has finished. So if two containers start concurrently, the later one sees 
 Source: moby daemon/container_operations_unix.go.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Updates the DNS settings of running containers when the host's name servers change, as with a VPN or DHCP."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

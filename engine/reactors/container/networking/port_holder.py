@@ -7,8 +7,6 @@ Holds are off unless the option `hold-ports` or the container's label `ishmael.h
 only TCP ports whose host numbers the user chose.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial

@@ -5,8 +5,6 @@ reverse-path filtering would drop the replies. The move is part of `docker netwo
 repeated with that operation after a crash. Source: moby libnetwork/endpoint.go.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import partial

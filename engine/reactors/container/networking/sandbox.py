@@ -4,8 +4,6 @@ This module orders these parts: a namespace joins its networks before names are 
 the addresses are released. Starts, exits, `network connect` and recovery use it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -4,8 +4,6 @@ The copier, which forwards container output, normally writes to a client's conne
 instead. The socket is attached before the process starts, so no output is missed.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Awaitable, Callable

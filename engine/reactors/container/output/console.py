@@ -1,7 +1,5 @@
 """Connects the sockets of clients to the stdio of containers and execs, and resizes their terminals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

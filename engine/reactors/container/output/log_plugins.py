@@ -3,8 +3,6 @@
 The supervisor's copier writes the output to the plugin's pipe.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
@@ -85,7 +83,7 @@ class LogPlugins:
                 raise DriverError("start", f"failed to initialize logging driver: {error.message}") from error
             yield replace(log, pipe=pipe)
 
-    async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
+    async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry]] | None:
         """Return a generator that reads a container's log entries from its logging plugin, in batches.
 
         Return None if the log driver is not a plugin, or if the plugin does not support reading. Raises DriverError.
@@ -97,7 +95,7 @@ class LogPlugins:
                     return self._batches(state, query)
         return None
 
-    async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
+    async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry]]:
         store = self._store
         decode = self._logs.plugin_decoder()
         unsealed = with_log_secrets(store.unsealed(state), store.vault.decrypt)

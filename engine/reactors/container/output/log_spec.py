@@ -3,8 +3,6 @@
 The settings include the container's decrypted environment, so they may contain secrets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from engine.aggregates.container.log_options import reads_from_cache

@@ -4,8 +4,6 @@ The event log records the compressed blob with the image. The blob is kept as lo
 exists (docs/internals/decisions/0011-compressed-once.md).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -4,8 +4,6 @@ The deletion is normally recorded in the event log first. If the disk is too ful
 and the event is written afterwards.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Sequence
 

@@ -10,8 +10,6 @@ was received in parts has the wrong digest, it is fetched once more as a whole. 
 mirror or the registry is asked.
 """
 
-from __future__ import annotations
-
 import enum
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

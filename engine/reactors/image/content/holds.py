@@ -5,8 +5,6 @@ checked again when its hold ends. Holds exist only in memory. Content that must 
 in the event log instead (transfers.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ The layers are downloaded concurrently, and unpacked while they arrive. Each lay
 its parent, and the store completes them in that order. With `stays_packed`, they are stored without being unpacked.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial

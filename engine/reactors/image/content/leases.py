@@ -5,8 +5,6 @@ A lease is part of the transfer's state in the event log. It ends when a later t
 before any file is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from engine.aggregates.catalog import TRANSFER

@@ -1,7 +1,5 @@
 """Fetches a large blob over several connections, because registries and long routes limit the speed of each one."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
@@ -23,11 +21,11 @@ RANGED_BYTES_MIN = 4 * RANGE_BYTES
 _CHUNK_BYTES = 1 << 20
 """The blob store writes this much at a time, so waking the reader for less would only cost time."""
 
-FetchRange = Callable[[int, int], AsyncGenerator[bytes, None]]
+FetchRange = Callable[[int, int], AsyncGenerator[bytes]]
 """Takes the first offset and the one after the last."""
 
 
-async def read_ranges(fetch: FetchRange, offset: int, size: int, nursery: trio.Nursery) -> AsyncGenerator[bytes, None]:
+async def read_ranges(fetch: FetchRange, offset: int, size: int, nursery: trio.Nursery) -> AsyncGenerator[bytes]:
     """Yield a blob's bytes from `offset` on, in order.
 
     The stream ends early at the first range that fails. The caller fetches the rest with an ordinary request, which

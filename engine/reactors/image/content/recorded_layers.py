@@ -5,8 +5,6 @@ log may pair a DiffID with a blob from a malicious image. Other images that were
 have the same false pair.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

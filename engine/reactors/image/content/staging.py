@@ -5,8 +5,6 @@ not know them. They add each blob and layer to an in-memory `Hold` before they l
 lists everything that a failure or a cancellation can leave behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

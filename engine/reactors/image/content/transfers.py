@@ -4,8 +4,6 @@ The caller records a success itself, together with its other events. What a fail
 next attempt; leases.py determines how long.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 

@@ -7,8 +7,6 @@ the next one finds it there, or sends it if the first has failed.
 Source for order and messages: moby daemon/internal/distribution/push_v2.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial

@@ -4,8 +4,6 @@ A leader that is paused or short of processor time answers too late, so its node
 silent. It notices that its own timers are late, and does not count that time against them.
 """
 
-from __future__ import annotations
-
 import trio
 
 TURNS = 10

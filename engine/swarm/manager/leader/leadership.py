@@ -4,8 +4,6 @@ They share one nursery, which ends with the term. Each derives its next step fro
 where the last one stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

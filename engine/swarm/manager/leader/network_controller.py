@@ -4,8 +4,6 @@ The views say what is due (planning/swarm/plugin_addresses.py), and each answer 
 leader continues where the last one was. As in swarmkit, it first repeats all requests to its own plugin.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial

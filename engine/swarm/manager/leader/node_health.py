@@ -1,7 +1,5 @@
 """The leader's record of the nodes' conditions: what their hosts report, broken paths, clones, lag and stuck tasks."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The leader's loop over the planners of services (engine/planning/swarm)."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

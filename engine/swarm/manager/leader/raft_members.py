@@ -1,7 +1,5 @@
 """The leader keeps Raft's members equal to the managers in the log, and records which of them it cannot reach."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import logging
@@ -74,7 +72,7 @@ class RaftMembers:
             position = self._log.application.position
             try:
                 progress = await self._reconcile_once()
-            except (Rejected, DriverError):
+            except Rejected, DriverError:
                 # The leader has changed, or the log cannot be written: the next check shows which.
                 progress = _Progress.WAITING
             with trio.move_on_after(_RECHECK_S[progress]):

@@ -3,8 +3,6 @@
 Session messages are computed from the log, so each leader sends the same ones. agent/session.py is the other side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

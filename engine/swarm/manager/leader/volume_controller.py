@@ -1,7 +1,5 @@
 """The leader's calls of CSI plugins. The state of each cluster volume says which one is due."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial

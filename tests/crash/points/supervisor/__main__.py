@@ -3,8 +3,6 @@
 Like the real one, it runs without site packages, with only its own folder on the path.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs this engine, gives it one object of each kind, and stores its data root as VERSION.tar.xz."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Opens the stored data roots."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Minimal containers in every status, and minimal commands of every kind."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from engine.aggregates.container import commands as c

@@ -1,7 +1,5 @@
 """Every command in every status, with Docker's messages for refusals."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The syntax of egress lists, where they are refused, and how their counts are bounded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The options of each log driver, the daemon's defaults, and Docker's messages for invalid options."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`-v`, `--mount`, `--tmpfs`, `--volumes-from` and VOLUME are interpreted as in Docker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

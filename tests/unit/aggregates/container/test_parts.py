@@ -1,7 +1,5 @@
 """Small parts of a container's rules: merging with the image, restart delays."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.container.merge import merge, merge_env, merge_health

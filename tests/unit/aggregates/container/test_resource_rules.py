@@ -1,7 +1,5 @@
 """Limits that the host does not support are dropped, and the client gets moby's warning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

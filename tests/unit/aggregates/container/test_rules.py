@@ -1,7 +1,5 @@
 """Invalid configurations and their error messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

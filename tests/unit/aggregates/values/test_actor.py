@@ -1,7 +1,5 @@
 """The stored texts of actors, and their records."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.actor import Actor, ActorKind, format_actor, parse_actor

@@ -1,7 +1,5 @@
 """The sysctls of an endpoint can name only its own interface."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.network.endpoint_options import SYSCTLS, check

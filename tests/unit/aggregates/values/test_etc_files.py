@@ -1,7 +1,5 @@
 """The files of a container's /etc, in moby's format."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The syntax of links, and the environment variables and hosts entries of a linked container."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.container.etc_files import hosts, relinked

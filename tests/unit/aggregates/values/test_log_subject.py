@@ -1,7 +1,5 @@
 """Tags and attributes of a log: Go's templates for a container, and Go's error messages."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Manifests, platforms and chain ids: parsing, selection, and errors."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

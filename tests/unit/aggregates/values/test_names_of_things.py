@@ -1,7 +1,5 @@
 """The accepted spellings of signals, capabilities and references."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

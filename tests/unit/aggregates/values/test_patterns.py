@@ -1,7 +1,5 @@
 """Regular expressions of users: Go's syntax, in time that is linear in the length of the text."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.lib.gocompat.regexp_limits import compiled

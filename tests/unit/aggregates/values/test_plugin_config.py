@@ -1,7 +1,5 @@
 """A plugin's config.json comes from a registry, so it is checked."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.plugins import CONFIG_BYTES_MAX, parse_config, privileges

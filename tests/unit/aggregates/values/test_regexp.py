@@ -1,7 +1,5 @@
 """The interface to RE2 gives the results of the module `re`, in characters, for any text."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

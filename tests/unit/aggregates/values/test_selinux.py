@@ -1,7 +1,5 @@
 """The SELinux labels that a container gets for its options."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.container.config import HostConfig

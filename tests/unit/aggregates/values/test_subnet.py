@@ -1,7 +1,5 @@
 """Selecting subnets and addresses, and Docker's messages if this is impossible."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

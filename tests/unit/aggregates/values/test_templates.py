@@ -1,7 +1,5 @@
 """Conditions, loops and variables in templates."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

@@ -1,7 +1,5 @@
 """The registry client with a server that misbehaves: tokens, ranges, redirects, mirrors, limits."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

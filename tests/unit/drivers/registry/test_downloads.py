@@ -1,7 +1,5 @@
 """Reading a URL for `docker import`: responses of servers, and the error messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A registry that redirects to another one, which asks for a token. No secret of the first may leave it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import ssl

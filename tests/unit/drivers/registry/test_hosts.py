@@ -1,7 +1,5 @@
 """Which hosts serve a registry, and how they are trusted: insecure ranges for names, and `hosts.toml`."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the clients that all users share remember of a server, and what a server can make them spend."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import aclosing
 

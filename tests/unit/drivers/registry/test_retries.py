@@ -1,7 +1,5 @@
 """Pulls, pushes and the cache of GitHub Actions during an outage. No socket is used, so waiting takes no time."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Searching on a server with or without the API of version 1 registries."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

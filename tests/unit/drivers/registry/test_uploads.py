@@ -1,7 +1,5 @@
 """Uploads to a registry whose connections break: received data is not sent again."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Jobs that are spread over processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

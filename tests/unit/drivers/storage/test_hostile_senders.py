@@ -1,7 +1,5 @@
 """BuildKit's file protocol with a hostile client: only its own transfer fails, and no file of the host changes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No name, link or node in the tree of a build leads a worker to the host."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Slow tasks delay later ones, but do not block them."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

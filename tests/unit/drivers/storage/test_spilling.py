@@ -1,7 +1,5 @@
 """Tables of workers behave like dictionaries, in memory and on disk."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

@@ -1,7 +1,5 @@
 """Hostile and unusual archives: which files are created, and which never are."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -224,7 +222,7 @@ def test_random_damage_causes_at_most_a_refusal(tmp_path: Path) -> None:
             data[rng.randrange(len(data))] = rng.randrange(256)
         try:
             unpack(bytes(data), tmp_path / f"root{number}")
-        except (TarError, UnpackError, OSError):
+        except TarError, UnpackError, OSError:
             continue
 
 

@@ -1,7 +1,5 @@
 """A frontend with prepared answers: images and files of the context come from mappings."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """For any input, the result is a graph or an error. tests/e2e/builder/test_costly_dockerfiles.py has the limits."""
 
-from __future__ import annotations
-
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 

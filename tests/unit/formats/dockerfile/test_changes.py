@@ -1,7 +1,5 @@
 """`--change`: instructions and the resulting configuration."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig

@@ -1,7 +1,5 @@
 """The result of a Dockerfile: steps, their names, the image's configuration, and the error messages."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

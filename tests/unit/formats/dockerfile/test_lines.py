@@ -1,7 +1,5 @@
 """Lines, comments, continuations, heredocs and arguments. The cases were taken from BuildKit's parser."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.formats.dockerfile.syntax.directives import directive, syntax

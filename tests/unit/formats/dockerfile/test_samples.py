@@ -4,8 +4,6 @@ tests/support/builds/samples.txt contains Dockerfiles, each with the digest of t
 (73ed6825c). A vertex's digest covers all vertices below it, so it identifies the whole graph.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.builds.samples import samples

@@ -1,7 +1,5 @@
 """Words with shell syntax. The cases were taken from BuildKit's shell package."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.formats.dockerfile.syntax.errors import DockerfileSyntaxError

@@ -1,7 +1,5 @@
 """The build graph: the same bytes and digests as in BuildKit, and invalid graphs from clients."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

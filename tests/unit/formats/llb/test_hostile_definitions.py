@@ -1,7 +1,5 @@
 """Build graphs from clients: for any bytes, the result is a valid graph or an error."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

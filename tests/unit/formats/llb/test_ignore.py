@@ -1,7 +1,5 @@
 """`.dockerignore`: parsing, and which paths the patterns match. The cases were taken from moby/patternmatcher."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.formats.llb.ignore import Matcher, parse_ignore_file

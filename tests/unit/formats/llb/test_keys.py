@@ -1,7 +1,5 @@
 """Keys of steps: what changes them, and what does not."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

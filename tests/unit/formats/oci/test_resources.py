@@ -1,7 +1,5 @@
 """Docker's resource limits in the OCI specification's format."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Conditions in seccomp profiles: which rules apply to which process on which machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

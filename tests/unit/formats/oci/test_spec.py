@@ -1,7 +1,5 @@
 """The OCI spec of a container: Docker's documented defaults, and the changes by each option."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

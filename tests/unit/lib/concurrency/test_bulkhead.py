@@ -1,7 +1,5 @@
 """Bulkheads: which errors they contain, which pass, and what they log."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

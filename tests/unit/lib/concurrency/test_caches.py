@@ -1,7 +1,5 @@
 """Caches are bounded in bytes."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tasks by key: one at a time for each key, repeated as long as they are needed."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A step that holds the event loop is reported with its task. A task that awaits is not."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Durations and integers have Go's syntax and limits. The expected values are those of Go's own tests."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Lone surrogates in JSON."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

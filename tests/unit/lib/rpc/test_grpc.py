@@ -1,7 +1,5 @@
 """gRPC over HTTP/2: the engine's client and server with each other, and the behaviour of real peers."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

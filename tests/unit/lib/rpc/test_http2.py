@@ -1,7 +1,5 @@
 """What a peer's window updates and headers cost."""
 
-from __future__ import annotations
-
 import h2.connection
 import h2.events
 import h2.settings

@@ -1,7 +1,5 @@
 """Joined frames mean what the frames meant, however the stream is cut."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Builds the states for the tables. An object's id is its name with the prefix `id-`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a removal keeps, who has made it, and which volumes it would lose."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

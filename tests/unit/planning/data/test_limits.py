@@ -1,7 +1,5 @@
 """Which kept objects go first, and which removal a user means."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What an undo restores, what it replaces, and which subnets it uses."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

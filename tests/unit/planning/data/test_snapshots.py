@@ -1,7 +1,5 @@
 """Which volumes and folders get snapshots, and under which names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

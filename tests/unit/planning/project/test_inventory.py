@@ -1,7 +1,5 @@
 """Each file that a project can reach is saved exactly once, or named (docs/reference/project-data.md)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which tags count as newer versions of a pinned one. The names follow those of popular images."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.planning.upgrade.pins import newer_tags

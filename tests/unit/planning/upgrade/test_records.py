@@ -1,7 +1,5 @@
 """Only a process of the host gives a record its user."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.decider import Cause

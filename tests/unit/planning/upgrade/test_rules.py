@@ -1,7 +1,5 @@
 """The rules of upgrades that a simulation cannot show, or only slowly."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

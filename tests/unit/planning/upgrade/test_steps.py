@@ -1,7 +1,5 @@
 """What a rollback removes and restores, and how it describes that."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The ages of tags for `docker upgrade --min-age`, and the images about which registries are asked."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Certificates and join tokens of a cluster, and invalid ones."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Connections between managers: ordered messages, concurrent calls, and lost connections."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 

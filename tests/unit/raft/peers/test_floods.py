@@ -1,7 +1,5 @@
 """Floods of cheap bytes on the port of managers: each turn of the loop does a bounded part of them."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

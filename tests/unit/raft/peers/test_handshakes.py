@@ -1,7 +1,5 @@
 """Certificates that take OpenSSL seconds to decode hold up no event loop, whichever side shows them."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A manager sends assignments to many nodes without holding up its other work."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

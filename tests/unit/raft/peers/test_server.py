@@ -1,7 +1,5 @@
 """The port of managers, and invalid data from strangers: each connection fails alone."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

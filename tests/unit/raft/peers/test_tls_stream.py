@@ -1,7 +1,5 @@
 """`TlsStream` against the standard library's TLS, and the choice of a proxy."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

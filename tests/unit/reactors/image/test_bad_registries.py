@@ -1,8 +1,6 @@
 """Registries that misbehave, with the real client and a whole engine: each pull fails with a message, the received data
 is limited, and the store contains only complete blobs."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

@@ -1,8 +1,6 @@
 """A client may leave wherever the engine waits while it makes an image: every intent has an outcome, and nothing
 stays that the log does not name."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The collector of unused blobs and layers continues after errors."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Discarding unused content: the order of recording and deleting."""
 
-from __future__ import annotations
-
 import types
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Small documents of images cannot become large in memory."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

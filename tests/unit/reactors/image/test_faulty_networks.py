@@ -4,8 +4,6 @@ message, and the next one, over a working network, succeeds.
 `ISHMAEL_SAMPLES` is the number of seeds, and `ISHMAEL_SEED` is the first.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """An image that names a layer of the engine and brings other bytes is refused, and such bytes never leave again."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A name that refers to an index: one of its images runs here, and the index stays complete."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import itertools

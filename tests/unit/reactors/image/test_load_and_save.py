@@ -1,7 +1,5 @@
 """Loading, saving and importing images."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

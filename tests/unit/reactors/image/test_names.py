@@ -1,7 +1,5 @@
 """Names refer to targets: what a pull brings for an index, and what a removal leaves to other names."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import patch

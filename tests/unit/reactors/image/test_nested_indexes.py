@@ -1,7 +1,5 @@
 """Images with another index for each platform, as authentik and GitLab's runner have published them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The outage of one remote host delays only the transfers that need it, and only once."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any

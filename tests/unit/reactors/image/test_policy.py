@@ -1,7 +1,5 @@
 """The image policy fails closed, in cases that a real registry and installation make slow or impossible to test."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Pulling images: the output, the result, and the state after a failure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """A pull that waits for a registry says so, unless that would turn an HTTP status into an error in the stream."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A layer is unpacked while it is downloaded, and used only after its digest was checked."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`docker image prune` keeps an image that was pulled by its digest, as with dockerd's containerd store."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Pushing images: the output, the result in the registry, and what the engine stores."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

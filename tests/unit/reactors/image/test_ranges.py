@@ -1,7 +1,5 @@
 """Large blobs are fetched in ranges, also from registries that answer them badly."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

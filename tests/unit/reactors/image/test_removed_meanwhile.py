@@ -1,7 +1,5 @@
 """Removals at the same time as requests that bring or read the same content."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

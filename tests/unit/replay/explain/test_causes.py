@@ -1,7 +1,5 @@
 """`replay why` names the right container, limit and signal when several are possible."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.catalog import CONTAINER

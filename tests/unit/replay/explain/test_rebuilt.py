@@ -1,7 +1,5 @@
 """Why a step ran again although an earlier build had it with the same key."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """What `replay why` says about the resources of a run, and about a slow start."""
 
-from __future__ import annotations
-
 import pytest
 
 from engine.aggregates.values.container.usage import Usage

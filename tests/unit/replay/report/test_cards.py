@@ -1,7 +1,5 @@
 """The state on a container's card agrees with its explanation."""
 
-from __future__ import annotations
-
 from replay.report.cards import CardBuilder
 from tests.support.models.incidents import Incident, MemoryLog
 

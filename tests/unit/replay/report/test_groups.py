@@ -1,7 +1,5 @@
 """The group of a container, from the labels that Compose, a swarm, the kubelet and Nomad give it."""
 
-from __future__ import annotations
-
 import pytest
 
 from replay.log.groups import Group, GroupKind, group_of, member_name

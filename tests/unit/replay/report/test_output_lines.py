@@ -1,7 +1,5 @@
 """The output of a container, as the page gets it."""
 
-from __future__ import annotations
-
 from replay.report.output_lines import LINE_LENGTH_MAX, OutputLine, parse_logs
 
 TIME = b"1970-01-01T00:00:01.500000000Z "

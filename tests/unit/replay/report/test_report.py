@@ -1,7 +1,5 @@
 """The page of `replay report` and `replay serve`, tested with a browser if there is one."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

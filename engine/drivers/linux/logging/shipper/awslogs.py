@@ -1,7 +1,5 @@
 """The driver awslogs: Amazon CloudWatch Logs. botocore finds the credentials. Source: moby daemon/logger/awslogs."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Requests to a server that a container's creator has named, with limits: all containers share the shipper."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket

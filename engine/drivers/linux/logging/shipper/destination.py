@@ -1,7 +1,5 @@
 """What the shipper needs of a destination that takes logs."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Sequence
 

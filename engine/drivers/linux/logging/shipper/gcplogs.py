@@ -3,8 +3,6 @@
 Source: moby daemon/logger/gcplogs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -4,8 +4,6 @@ It keeps the engine's user and the right to read, because credentials are privat
 that its command line names (logging/shipped.py).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 It has a thread for each container, because the clients of the destinations block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import importlib

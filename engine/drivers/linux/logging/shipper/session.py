@@ -5,8 +5,6 @@ stop the container for long: after PATIENCE failures, the oldest records beyond 
 non-blocking they wait instead, and the copier's ring decides what is dropped.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

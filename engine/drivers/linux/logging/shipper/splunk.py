@@ -1,7 +1,5 @@
 """The driver splunk: Splunk's HTTP Event Collector. Source: moby daemon/logger/splunk."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import os

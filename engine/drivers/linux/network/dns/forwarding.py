@@ -3,8 +3,6 @@
 Owns: the order and the deadlines. Source: moby daemon/libnetwork/resolver.go (forwardExtDNS).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -7,8 +7,6 @@ before `sendto` returns (egress/rules.py).
 Source: RFC 1035 section 4.1, RFC 6891 section 6.1.2.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -5,8 +5,6 @@ with names that refer to each other, a packet of 64 KiB takes seconds to parse. 
 section 6.1.2; refusals as in moby's DNS library.
 """
 
-from __future__ import annotations
-
 import struct
 
 import dnslib

@@ -5,8 +5,6 @@ server. This uses nfnetlink messages, because it happens at the start of every c
 Source: linux/netfilter/nf_tables.h; moby resolver_unix.go does the same with iptables.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import ipaddress

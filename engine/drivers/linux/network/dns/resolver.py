@@ -5,8 +5,6 @@ The engine never reads a query. It keeps the sockets open, so queries wait in th
 a container's start nor a change of a zone waits for the process. See docs/internals/design/network.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -5,8 +5,6 @@ its privileges before it reads a query, so the engine passes it the sockets of c
 an engine nor a sandbox to serve.
 """
 
-from __future__ import annotations
-
 import contextlib
 import encodings.idna  # noqa: F401 - dnslib needs this codec, and nothing can be imported after the confinement
 import faulthandler

@@ -1,7 +1,5 @@
 """The engine's handle of a resolver process: one that it starts, or one that an earlier engine has left running."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

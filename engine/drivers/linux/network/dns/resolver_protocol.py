@@ -6,8 +6,6 @@ a parser that is safe for hostile input. A request that is too large for a packe
 An engine must understand the resolver of the previous version, so fields may be added only with a default.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import os

@@ -10,8 +10,6 @@ namespace to the host's servers, from the container's to those that a user confi
 Source: moby daemon/libnetwork/resolver.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import math
@@ -357,7 +355,7 @@ def _fits(name: str) -> bool:
     """Whether the name is valid in DNS: names of containers and networks may have labels of more than 63 bytes."""
     try:
         dnslib.DNSBuffer().encode_name(name)
-    except (dnslib.DNSLabelError, UnicodeError):
+    except dnslib.DNSLabelError, UnicodeError:
         return False
     return True
 

@@ -3,8 +3,6 @@
 Source: moby daemon/libnetwork/sandbox.go (`name.network` and its splits), network.go (ResolveName, ResolveIP).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The networks to which the host is attached. `egress=public` excludes them, even if their addresses are global."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from ipaddress import ip_network

@@ -4,8 +4,6 @@ It outlives both processes. Every entry has a slot of a fixed size, so a look-up
 file is bounded. The engine does not trust the resolver, and skips slots that are not valid.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import Annotated

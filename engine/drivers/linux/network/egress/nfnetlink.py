@@ -4,8 +4,6 @@ Both happen at the end of every run. libnftables would first read the objects of
 Source: linux/netfilter/nf_tables.h.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

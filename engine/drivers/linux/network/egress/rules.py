@@ -23,8 +23,6 @@ All containers share the chain `public`, which accepts the addresses of the inte
 It labels their flows, and those that a DNAT rule of the host then translates are judged again by their new destination.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import sys

@@ -10,8 +10,6 @@ rule can check it.
 Source: bpf(2), tc-bpf(8), linux/bpf.h (struct __sk_buff), linux/pkt_cls.h.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Keeps an engine's two tables of allow-lists equal to the containers that it restricts. Runs on the link thread."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -6,8 +6,6 @@ namespace and read back, so this module does not depend on how nftables prints a
 host's administrator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

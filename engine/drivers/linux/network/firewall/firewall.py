@@ -6,8 +6,6 @@ Owns: the nft context and the nfnetlink socket. Everything here runs on the link
 all published ports, like docker-proxy in moby.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket
@@ -156,7 +154,7 @@ class NftablesFirewall:
     def is_as_written(self, table: tuple[str, str], commands: str) -> bool:
         try:
             return self._open_scratch().definitions(table, commands) <= self._nft.definitions(*table)
-        except (DriverError, OSError):
+        except DriverError, OSError:
             return False
 
     def prepare(self) -> None:
@@ -184,7 +182,7 @@ class NftablesFirewall:
         """Make a change even if another program has just deleted the tables. Their repair restores the elements."""
         try:
             change()
-        except (transport.NetlinkError, DriverError):
+        except transport.NetlinkError, DriverError:
             if self._has_tables():
                 raise
             self.prepare()

@@ -7,8 +7,6 @@ cannot create them at run time; the bridges are added at run time only. The call
 Source: firewalld.dbus(5).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ The engine cannot open such a chain, but it can name it. This is a reading of th
 closed if it drops by default and its table mentions neither the bridge, nor its subnet, nor its interface group.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -9,8 +9,6 @@ They also drop "host unreachable", which the host sends three seconds after a SY
 The tables are separate from the engine's others, so that a host that never holds a port has no hooks for them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Owns: the engine's rules in iptables, its zone in firewalld, and the report of c
 here may wait for another program, so it runs on a thread of its own, and never on the one that starts containers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -8,8 +8,6 @@ The bridges are recognised by their interface group, so the rules do not change 
 the host's own programs, because only those know the format that ufw and Docker expect to read back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

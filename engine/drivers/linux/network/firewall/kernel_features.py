@@ -4,8 +4,6 @@ The kernel reports a missing part only as "No such file or directory" or "Operat
 for every rule that follows. So each part has a small ruleset that needs no other part, except those listed before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

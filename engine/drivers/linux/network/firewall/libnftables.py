@@ -4,8 +4,6 @@ Owns: finding the library, and one context (with netlink sockets in the namespac
 know: the rules (ruleset.py). Not for the start of a container, because published_ports.py is fifty times faster.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import json

@@ -13,8 +13,6 @@ namespace, so no container sees or forges it.
 Known limit: a linker's port cannot be reached through another program's port of the bridge (as with moby).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from engine.drivers.linux.network.firewall.ruleset import JUDGED, TABLE

@@ -4,8 +4,6 @@ Owns: the nfnetlink messages, and the binary format of keys and data (each part 
 bytes). Does not know: the static rules that look packets up in the maps (ruleset.py), and the owners of the ports.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

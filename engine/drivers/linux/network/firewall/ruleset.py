@@ -4,8 +4,6 @@ Owns: the static rules (docs/internals/design/network.md explains the order) and
 not know: how the text is loaded, and the elements of published ports (published_ports.py).
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 

@@ -12,8 +12,6 @@ A flow that began while another program had deleted the rules was neither judged
 The kernel takes about 20 ms to search its table, so this happens in the background, once for many changes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache, partial

@@ -7,8 +7,6 @@ unless they have never been answered (stale_flows.py).
 Source: linux/netfilter/nfnetlink_conntrack.h; moby deletes the same entries (drivers/bridge, clearConntrackEntries).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -8,8 +8,6 @@ leaves no half-deleted link.
 Owns: threads that wait instead of the caller. Does not know: the purpose of the links.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 Pure functions that fill pyroute2's messages, and a few that read from a socket. Source: rtnetlink(7), linux/if_link.h.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import functools

@@ -6,8 +6,6 @@ sender, and ends the process on one that it does not understand. A container wit
 All expressions work on the first register. Source: linux/netfilter/nf_tables.h.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ kernel executes a request inside `send`, so its replies are available when `send
 (namespaces.py), because `send` may wait for the RTNL lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -4,8 +4,6 @@ The gateway network has no IPv6, unless its user has given it some. A task that 
 which it can answer the mesh's clients, and do nothing else. docs/internals/design/overlay.md gives the reasons.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -5,8 +5,6 @@ See docs/internals/design/overlay.md.
 A swarm of one node gets no VXLAN device at all. Does not know: services and tasks, and the bridges (bridge.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -4,8 +4,6 @@ A probe is a VXLAN packet of a real network, so it passes the same routes, firew
 containers. The receiver's VXLAN device unpacks it, and the engine reads the frame from a packet socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import logging

@@ -3,8 +3,6 @@
 Each function returns one transaction that replaces its tables. Conntrack keeps open connections where they are.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Collection, Iterable, Sequence

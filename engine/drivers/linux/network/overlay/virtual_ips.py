@@ -6,8 +6,6 @@ When a task starts or ends, every container on its networks needs new rules. Eac
 own, which is replaced without touching the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -3,8 +3,6 @@
 Source: linux/if_link.h, linux/neighbour.h, linux/fib_rules.h.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Each node has its own key, and the cluster's log has the public ones. There is n
 Source: linux/wireguard.h.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -7,8 +7,6 @@ socket, which is after DNAT is set up. Otherwise a UDP client that keeps sending
 SO_REUSEADDR is set only for TCP, as in moby: with UDP, two listeners could share a port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -4,8 +4,6 @@ The proxy accepts a client before it knows whether the container listens, so the
 While the port is held, the proxy repeats its own attempt instead, to whichever container has the port by then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """What the relays for TCP and UDP have in common."""
 
-from __future__ import annotations
-
 import socket
 from typing import NamedTuple
 

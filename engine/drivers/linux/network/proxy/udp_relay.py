@@ -1,7 +1,5 @@
 """The userland proxy for UDP. Each client gets its own socket towards the container, and a task for the replies."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 from collections.abc import Awaitable, Callable, Sequence
@@ -82,7 +80,7 @@ class UdpRelay:
         """Send a port's next datagram to the container."""
         try:
             data, control, _, address = route.bound.recvmsg(_DATAGRAM_BYTES, CONTROL_BYTES)
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         key = _FlowKey(route, address, reply_source(control))
         flow = self._flows.get(key)

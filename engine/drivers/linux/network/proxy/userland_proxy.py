@@ -6,8 +6,6 @@ Owns: copying TCP streams with half-close. UDP is in udp_relay.py. The caller bi
 closes it after the relay was cancelled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 Does not know: sockets, threads, and what already exists (sandboxes.py, inspector.py).
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 from engine.aggregates.values.network.bridge_options import ROUTED

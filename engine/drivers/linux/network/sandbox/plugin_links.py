@@ -3,8 +3,6 @@
 Inside, the interface has the endpoint's id as its alias: it may have no address to be found by.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

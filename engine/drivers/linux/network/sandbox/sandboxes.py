@@ -6,8 +6,6 @@ how addresses and ports were allocated, and when a container starts.
 A start passes a single job to the link thread: veth pairs, their configuration inside, and the ports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ the overlay's `work`. A snapshot is the upper directory of an overlay, so a resu
 the files (tasks/building.py). An image's layer borrows the directory of its snapshot (lent_snapshots.py).
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno
@@ -317,7 +315,7 @@ class LinuxBuildTrees:
     async def send(self, tree: Tree, peer: Peer) -> None:
         await exchange(self._workers, SEND_FILES(tree=await self._overlay(tree)), peer)
 
-    async def archive(self, tree: Tree) -> AsyncGenerator[bytes, None]:
+    async def archive(self, tree: Tree) -> AsyncGenerator[bytes]:
         async with self._workers.start(ARCHIVE_TREE(tree=await self._overlay(tree)), stdout=PIPE) as worker:
             output = worker.stdout
             assert output is not None, "it was asked for"
@@ -457,7 +455,7 @@ class LinuxBuildTrees:
             return imported
         try:
             layer = msgspec.json.decode(_read_metadata(self._blob_metadata_path(snapshot, latest_s)), type=LoadedLayer)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
         await claim([layer.blob.digest])
         if not os.path.exists(self._layout.blob(layer.blob.digest)):

@@ -5,8 +5,6 @@ that were committed before. A snapshot from an earlier boot without this mark is
 again.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from engine.drivers.linux.host.boot import boot_id

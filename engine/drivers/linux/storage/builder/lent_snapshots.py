@@ -5,8 +5,6 @@ step, and the layer owns the files. Hard links would be simpler, but containers 
 such files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

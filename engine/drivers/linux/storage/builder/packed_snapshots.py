@@ -4,8 +4,6 @@ A build that finds every step in the cache and pushes the image never needs them
 blob, also after it was unpacked, so it always gives the same layer.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from pathlib import Path
@@ -64,7 +62,7 @@ class PackedSnapshots:
         with as_driver_error("look up step"):
             try:
                 return msgspec.json.decode(Path(self._layout.snapshot(snapshot), _ORIGIN).read_bytes(), type=Origin)
-            except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+            except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
                 return None
 
     def is_packed(self, snapshot: SnapshotID) -> bool:

@@ -1,7 +1,5 @@
 """Small files that a worker returned with a received snapshot, so that reading them needs no further worker."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, Sequence
 

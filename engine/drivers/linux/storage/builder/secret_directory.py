@@ -5,8 +5,6 @@ The runtime gets its descriptor (`Launch.sources_fd`). The kernel frees it when 
 of one of its files are gone, so a crash leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

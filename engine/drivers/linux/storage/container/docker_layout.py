@@ -5,8 +5,6 @@ read-write layer in `DRIVER/<that text>/diff`. Both lead into `rootfs/ID`, so th
 engine itself reads none of this.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

@@ -3,8 +3,6 @@
 Owns the engine's side: streaming between a worker's pipes and the caller, with back-pressure in both directions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -61,10 +59,10 @@ class LinuxFiles:
                 with _deadline(root):
                     return PathStat(**await worker.outcome())
 
-    def archive(self, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
+    def archive(self, root: FilesRoot, path: str) -> AsyncGenerator[bytes]:
         return self._stream(ARCHIVE_PATH, root, path)
 
-    def export(self, root: FilesRoot) -> AsyncGenerator[bytes, None]:
+    def export(self, root: FilesRoot) -> AsyncGenerator[bytes]:
         return self._stream(EXPORT_ROOT, root, "/")
 
     async def extract(
@@ -85,7 +83,7 @@ class LinuxFiles:
                     await worker.ready()
                 await _upload(worker, archive, TIMEOUT_S if root.pid or root.running else math.inf)
 
-    async def _stream(self, task: Task[..., None], root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, task: Task[..., None], root: FilesRoot, path: str) -> AsyncGenerator[bytes]:
         async with self._locked(root), self._fields(root, path, writable=False) as fields:
             async with self._start(root, task(**fields), stdout=PIPE) as worker:
                 with _deadline(root):

@@ -4,8 +4,6 @@ The generated files are in `docker/containers/<id>`, because programs find the i
 /proc/self/mountinfo. They are overwritten in place, because a bind mount refers to the original inode.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

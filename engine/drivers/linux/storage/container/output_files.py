@@ -4,8 +4,6 @@ The copier rotates meanwhile: it renames `x.2` to `x.3`, then `x.1` to `x.2`, th
 Readers stop at the first missing number, so files are deleted from the highest number down.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

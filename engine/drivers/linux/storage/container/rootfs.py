@@ -5,8 +5,6 @@ layer lies above the image, so that a link in the image cannot move these mounts
 The runtime mounts the overlay, in the container's own mount namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

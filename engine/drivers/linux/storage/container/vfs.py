@@ -5,8 +5,6 @@ are found by comparing the two. This costs disk space and time, but works on eve
 Source of the idea: moby daemon/graphdriver/vfs.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ Reads `index.json` (OCI layout) and `manifest.json` (Docker). If both exist, the
 it has the manifests' digests, and `manifest.json` adds names. Raises Rejected(INVALID) for inconsistent archives.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 from typing import Any

@@ -9,8 +9,6 @@ it.
 Does not unpack layers, but reports possible layers to speculative_unpack.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
@@ -152,9 +150,7 @@ class LinuxImageArchives:
             await self._adopt(path, Digest(written["digest"]))
         return await self._verifier.hashed(Digest(written["digest"]), DOCKER_LAYERS[codec.name], layer.diff_id)
 
-    async def save(
-        self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()
-    ) -> AsyncGenerator[bytes, None]:
+    async def save(self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()) -> AsyncGenerator[bytes]:
         written: set[Digest] = set()
         entries: list[dict[str, Any]] = []
         by_index = {reference for saved_index in indexes for reference in saved_index.references}

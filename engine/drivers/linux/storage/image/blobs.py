@@ -5,8 +5,6 @@ its digest, so every file in `sha256/` is complete. If two writers store the sam
 can be resumed are written to `partial/` without verification, and hashed again when they continue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -154,7 +152,7 @@ class LinuxBlobStore:
         with as_driver_error("read blob"):
             return await self._in_thread(_read, self._layout.blob(digest))
 
-    async def stream(self, digest: Digest, offset: int = 0) -> AsyncGenerator[bytes, None]:
+    async def stream(self, digest: Digest, offset: int = 0) -> AsyncGenerator[bytes]:
         with as_driver_error("read blob"):
             fd = os.open(self._layout.blob(digest), os.O_RDONLY | os.O_CLOEXEC)
         with closing_fd(fd):

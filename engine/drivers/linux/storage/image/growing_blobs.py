@@ -1,7 +1,5 @@
 """Lets a task read a blob while it is being downloaded, without slowing the download."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
@@ -49,7 +47,7 @@ class GrowingBlob:
             async with contextlib.aclosing(self._chunks(fd, on_progress)) as chunks:
                 yield chunks
 
-    async def _chunks(self, fd: int, on_progress: Callable[[int], None]) -> AsyncGenerator[bytes, None]:
+    async def _chunks(self, fd: int, on_progress: Callable[[int], None]) -> AsyncGenerator[bytes]:
         offset = 0
         while offset < self._size and (self.is_verified or not self.ended.is_set()):
             if offset == self._written:

@@ -1,7 +1,5 @@
 """Streams incoming bytes: archives to a worker that unpacks them, and single files to the disk."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -13,8 +13,6 @@ a crash may have damaged, and `repair` unpacks them again. Their disk may arrive
 so `ensure_files` does too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -354,7 +352,7 @@ def _read_meta(layer: str) -> LayerMeta | None:
     try:
         with open(f"{layer}/meta.json", "rb") as file:
             return msgspec.json.decode(file.read(), type=LayerMeta)
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
         return None  # No layer, or a meta.json that a power failure damaged. Both count as missing.
 
 

@@ -8,8 +8,6 @@ that failed are dropped; the layer store then unpacks the blob itself and report
 A download is unpacked as its bytes arrive. Its tree is offered only when those same bytes have passed verification.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -144,7 +142,7 @@ class SpeculativeUnpacker:
                 speculation.diff_id = diff_id
                 speculation.ended.set()
                 await trio.sleep_forever()
-        except* (DriverError, OSError):
+        except* DriverError, OSError:
             pass  # The layer store unpacks the verified blob itself, and reports the error.
         finally:
             speculation.ended.set()

@@ -4,8 +4,6 @@ Owns the directory until the tree is complete, and the worker that unpacks it. D
 the layers below it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ What a compressed blob contains is noted in an extended attribute of its file. S
 is deleted with it. A blob without a note, such as one that an earlier version has stored, is read when it is needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -93,7 +91,7 @@ class LayerVerifier:
     def _noted(self, digest: Digest) -> _Content | None:
         try:
             return msgspec.json.decode(os.getxattr(self._layout.blob(digest), _NOTE), type=_Content)
-        except (OSError, ValueError, msgspec.DecodeError):
+        except OSError, ValueError, msgspec.DecodeError:
             return None
 
     async def _note(self, digest: Digest, content: _Content) -> None:

@@ -4,8 +4,6 @@ The media type is ignored, as in moby (pkg/archive, DetectCompression). xz and b
 load` and `import`, are decompressed by the standard library.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, cast

@@ -3,8 +3,6 @@
 A copy-up of the overlay would do the same. Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -10,8 +10,6 @@ Sources: POSIX pax; GNU tar manual, "Basic Tar Format", "Storing Sparse Files"; 
 accept.
 """
 
-from __future__ import annotations
-
 import functools
 import struct
 import zlib

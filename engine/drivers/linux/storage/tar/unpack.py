@@ -9,8 +9,6 @@ cached by the name in the archive. Replacing anything except a regular file clea
 then refer to another directory. Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -406,7 +404,7 @@ class Unpacker:
         try:
             directory = self._parent(parent, make=False)
             os.utime(base or b".", ns=(mtime_ns, mtime_ns), dir_fd=directory, follow_symlinks=False)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return  # a later entry replaced it
 
 

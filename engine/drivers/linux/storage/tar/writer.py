@@ -5,8 +5,6 @@ moby's archives, there are no user or group names, times are cut to seconds, soc
 their first name. The xattrs security.capability and user.* are kept. Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

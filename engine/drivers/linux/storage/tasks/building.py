@@ -3,8 +3,6 @@
 The sandbox mounts each tree, so a task gets it as one directory.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import os
@@ -177,7 +175,7 @@ def _is_archive(source: Root, resolved: bytes) -> bool:
     with open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file:
         try:
             return next(iter(TarReader(decompressed(file, reads_ahead=False))), None) is not None
-        except (TarError, CompressionError):
+        except TarError, CompressionError:
             return False
 
 
@@ -290,7 +288,7 @@ def _read_names(named: NamedOwner, path: str, target: Root, sources: list[Root])
     root = target if named["input"] < 0 else sources[named["input"]]
     try:
         fd = root.open(root.resolve(path.encode()), os.O_RDONLY)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return b""
     except NotRegularError as error:
         raise TaskError("invalid", f"/{path} is not a regular file") from error

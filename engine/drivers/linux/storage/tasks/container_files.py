@@ -5,8 +5,6 @@ The worker's root is the container's tree (container_root.py).
 Source: moby daemon/archive_unix.go, containerfs_linux.go.
 """
 
-from __future__ import annotations
-
 import encodings.unicode_escape  # noqa: F401 - needed after the root has changed
 import io
 import os

@@ -6,8 +6,6 @@ systems are hidden: they contain no files of the container, and dockerd's view o
 Source: moby daemon/containerfs_linux.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence
@@ -68,7 +66,7 @@ def _enter_running(process: int, own_process: int, attributes: int) -> None:
         root = os.open("root", _DIRECTORY, dir_fd=process)
         _refuse_proc(root)
         is_confined_to_folder = not _has_mount_as_root(process)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         raise TaskError("conflict", "container is not running") from None
     kernel.setns(mount_namespace, kernel.CLONE_NEWNS)
     if not is_confined_to_folder:  # After a chroot such as haproxy's, execs still get the namespace's root.

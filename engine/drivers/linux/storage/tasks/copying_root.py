@@ -1,7 +1,5 @@
 """Worker tasks that copy whole trees: a container's root from its image (vfs), and the files of `import-docker`."""
 
-from __future__ import annotations
-
 import os
 import stat
 

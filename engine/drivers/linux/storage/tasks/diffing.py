@@ -5,8 +5,6 @@ attributes differ from the lower one's. An opaque directory that hides a lower o
 are deleted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

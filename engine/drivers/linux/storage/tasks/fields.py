@@ -4,8 +4,6 @@ The engine passes a `Bind` or an `Overlay` as a `Tree`, and an `OpenFile` as an 
 root, and a number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 

@@ -8,8 +8,6 @@ beside it, so that undoing a fill deletes nothing that others wrote. On a share,
 directory at the same time, so each fill has a staging directory of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -28,7 +26,7 @@ def fill(fields: FillFields[str]) -> None:
     for volume, staging_name, path in fields["fills"]:
         try:
             source = libc.openat2(image, os.fsencode(path.strip("/")) or b".", os.O_RDONLY | os.O_DIRECTORY)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         target = os.open(volume, _DIRECTORY)
         try:

@@ -6,8 +6,6 @@ programs. Secrets are passed in its environment, which other users cannot read.
 Source: moby/buildkit source/git/source.go, util/gitutil.
 """
 
-from __future__ import annotations
-
 import os
 import string
 import subprocess

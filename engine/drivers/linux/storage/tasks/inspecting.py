@@ -1,7 +1,5 @@
 """Worker tasks that describe the trees of builds: attributes and digests of files, and the difference of two trees."""
 
-from __future__ import annotations
-
 import base64
 import fnmatch  # noqa: TID251 - a worker has only the standard library; names have at most 255 bytes
 import hashlib
@@ -116,7 +114,7 @@ def newest_in_archive(fields: DirectoryFields[str]) -> int:
     with open(f"{directory}/{os.listdir(directory)[0]}", "rb", buffering=0) as file:
         try:
             return max((entry.mtime_ns for entry in TarReader(decompressed(file)) if entry.kind == REGULAR), default=0)
-        except (TarError, CompressionError):
+        except TarError, CompressionError:
             return 0
 
 

@@ -1,7 +1,5 @@
 """Worker task: measures directory trees. Walking tens of thousands of files would block the engine's interpreter."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

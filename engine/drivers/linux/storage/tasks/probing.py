@@ -1,7 +1,5 @@
 """Worker task: tests whether an overlay works."""
 
-from __future__ import annotations
-
 import os
 
 from engine.drivers.linux.storage.tasks.fields import ProbeFields

@@ -4,8 +4,6 @@
 file system (docker import). `compress_layer` compresses a layer (docker push, outputs of builds).
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Worker tasks for snapshots of volumes and folders: copy, restore, compare, archive, unpack."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

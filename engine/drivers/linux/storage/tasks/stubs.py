@@ -3,8 +3,6 @@
 Source: moby/buildkit executor/stubs.go.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 

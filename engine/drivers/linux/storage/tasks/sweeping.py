@@ -1,7 +1,5 @@
 """Worker tasks that delete trees. Deleting tens of thousands of files would slow the engine's event loop down."""
 
-from __future__ import annotations
-
 import os
 
 from engine.drivers.linux.storage.tasks.fields import DirectoryFields, Removal, TrashFields

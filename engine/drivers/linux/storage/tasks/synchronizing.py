@@ -6,8 +6,6 @@ the last transfer (type, permissions, owner, size, time) are linked instead of t
 Source: tonistiigi/fsutil receive.go, send.go.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -3,8 +3,6 @@
 The blob is stdin. Progress is reported in compressed bytes, at most one line per chunk.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -4,8 +4,6 @@ The rules and their messages are those of moby/sys/user. A number is always an i
 cannot turn `1000` into root (CVE-2016-3697, CVE-2026-46680). The host's users are never used.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -7,8 +7,6 @@ by hard links: programs would see that, and could change the source.
 Source: tonistiigi/fsutil copy/copy.go, buildkit solver/llbsolver/file.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable

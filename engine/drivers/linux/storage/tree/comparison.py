@@ -4,8 +4,6 @@ A file is unchanged if type, mode, owner, size and time are equal. Standard libr
 Source: moby daemon/graphdriver/fsdiff.go, pkg/archive changes.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Blocks are shared if the file system supports it. A target that containers can c
 symlinks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

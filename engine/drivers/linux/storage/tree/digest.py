@@ -4,8 +4,6 @@ It covers type, permissions, owner, size, link target, device, xattrs and conten
 share a file. Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Reads files of a tree for the engine, as JSON data. Standard library only, because workers import it."""
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import Iterable

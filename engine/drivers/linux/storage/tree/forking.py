@@ -3,8 +3,6 @@
 Processes, because a job is a dozen short system calls, and threads would mostly wait for the interpreter's lock.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ kernel revokes it after `fs.lease-break-time`, which is 45 s by default. A pause
 So holders are asked before the pause, and then all at once, so that their times run together.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

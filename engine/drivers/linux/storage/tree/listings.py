@@ -4,8 +4,6 @@ A client sends the same bytes for an unchanged folder, so comparing them replace
 file. Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from itertools import chain

@@ -18,8 +18,6 @@ Nothing is changed by its name after it was created, only through a descriptor, 
 whoever swaps entries meanwhile cannot direct a write, an owner or a mode to another file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

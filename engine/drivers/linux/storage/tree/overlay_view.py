@@ -4,8 +4,6 @@ Owns the merge rules (whiteouts, opaque directories). Source: Linux Documentatio
 library only.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -71,7 +69,7 @@ def lower_entry(directories: list[bytes], name: bytes) -> tuple[os.stat_result |
         path = directory + b"/" + name
         try:
             status = os.lstat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if is_whiteout(status) or (top is not None and not stat.S_ISDIR(status.st_mode)):
             break

@@ -4,8 +4,6 @@ They are encoded and decoded by hand, because workers import only the standard l
 thousands of them. Source: tonistiigi/fsutil types/wire.proto, stat.proto.
 """
 
-from __future__ import annotations
-
 import functools
 import marshal
 import re  # noqa: TID251 - a worker has only the standard library; the expression matches at most ten bytes

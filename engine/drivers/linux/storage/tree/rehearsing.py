@@ -4,8 +4,6 @@ No call tells what a share allows, so the owners and modes that the restore woul
 Contents are not compared: a file with the snapshot's attributes, size and time is assumed to stay.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

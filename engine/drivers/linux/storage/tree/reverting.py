@@ -1,7 +1,5 @@
 """Compares a tree with a snapshot of it, and puts it back in place. Standard library only, for workers."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable, Iterator

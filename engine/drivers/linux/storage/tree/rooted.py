@@ -6,8 +6,6 @@ meanwhile. Only directories and regular files are opened, because opening a FIFO
 Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -64,7 +62,7 @@ class Root:
         """Return the stat of the path, of a link itself; None if it does not exist."""
         try:
             fd = self.open(resolved, os.O_PATH | os.O_NOFOLLOW)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         with closing_fd(fd):
             return os.fstat(fd)
@@ -106,7 +104,7 @@ class Root:
         """Return the target of a link; None if the path is not a link."""
         try:
             fd = self.open(resolved, os.O_PATH | os.O_NOFOLLOW)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         with closing_fd(fd):
             return os.readlink(b"", dir_fd=fd) if stat.S_ISLNK(os.fstat(fd).st_mode) else None

@@ -3,8 +3,6 @@
 Workers import it. The pattern library is imported only if there are patterns.
 """
 
-from __future__ import annotations
-
 import os
 import re  # noqa: TID251 - a worker has only the standard library; no expression here has two ways to match
 import stat

@@ -4,8 +4,6 @@ The snapshot is a directory with one file. The present file is overwritten and n
 hard links refer to its inode. Functions raise OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

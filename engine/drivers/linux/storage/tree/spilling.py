@@ -5,8 +5,6 @@ the directory that SQLITE_TMPDIR names. A worker without such a directory has an
 Standard library only, because workers import it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

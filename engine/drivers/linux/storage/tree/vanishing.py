@@ -1,7 +1,5 @@
 """Tolerates files that a running container deletes or replaces while its tree is read."""
 
-from __future__ import annotations
-
 import errno
 
 

@@ -5,8 +5,6 @@ here is recursive, and only the innermost directories are open. The others are o
 and `find` do it (fts(3)).
 """
 
-from __future__ import annotations
-
 import errno
 import heapq
 import os

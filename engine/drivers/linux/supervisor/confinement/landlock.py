@@ -3,8 +3,6 @@
 Source: Linux Documentation/userspace-api/landlock.rst.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

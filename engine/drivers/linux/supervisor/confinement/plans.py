@@ -1,7 +1,5 @@
 """What a process is told about its confinement. The supervisor imports this only for type checking."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 IdRanges = list[tuple[int, int, int]]

@@ -1,7 +1,5 @@
 """Takes away the privileges of a process, after it has imported its code and entered its root (root.py)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -4,8 +4,6 @@ Every tree is a mount of its own, so `..` cannot leave it, and the host's mounts
 all of the engine's privileges, before any foreign byte is read. All functions raise OSError.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 
@@ -50,7 +48,7 @@ def add_bind(mount: Mount) -> None:
     try:
         with closing(_open_source(mount)) as source:
             clone = clone_tree(source, mount.get("subpath", ""), recursive=mount.get("recursive", True))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         if mount.get("optional"):
             return
         raise

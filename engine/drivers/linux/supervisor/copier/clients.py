@@ -4,8 +4,6 @@ Owns the client's socket and the data that waits for it. copier.py checks `backl
 when it is too long.
 """
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

@@ -7,8 +7,6 @@ The engine that has attached a client ends its connection in this way too (engin
 does it if that engine is gone, and for the clients of a copier that has died.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 

@@ -14,8 +14,6 @@ can continue after a crash. Therefore the copier must report when it closes a st
 states.py has the life cycle of an attachment, and only `_advance` changes its state.
 """
 
-from __future__ import annotations
-
 import _thread
 import errno
 import os

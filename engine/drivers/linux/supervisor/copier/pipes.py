@@ -8,8 +8,6 @@ Input therefore goes through a thread for each pipe. For output that would cost 
 reads it, and a watchdog thread takes over the loop if a call is stuck. The stuck thread stays with its pipe.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import select

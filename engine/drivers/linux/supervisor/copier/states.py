@@ -4,8 +4,6 @@ An attachment ends in one of four states, which are the reasons that the engine 
 descriptor. closing.py describes who ends the connection.
 """
 
-from __future__ import annotations
-
 # ---- states
 
 WAITING = "waiting"

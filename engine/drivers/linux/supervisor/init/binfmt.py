@@ -5,8 +5,6 @@ kernel drops those with their last mount. So an emulator that a container inside
 that container, and the host's emulators with it. The sandbox therefore has a mount for as long as it runs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -16,8 +16,6 @@ filter and capabilities. Then it forks the process itself inside the namespace, 
 exec (`_fork_inside`).
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -6,8 +6,6 @@ executes its interpreter again before it enters the namespace. This takes about 
 it.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

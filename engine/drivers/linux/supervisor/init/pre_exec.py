@@ -4,8 +4,6 @@ Their order is important. A narrow filter is loaded as late as the capabilities 
 follow, so it need not allow more than for any other runtime. A wide one is loaded early (`apply_seccomp_early`).
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

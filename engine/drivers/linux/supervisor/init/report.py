@@ -11,8 +11,6 @@ the child has nothing there that could mislead or block the supervisor:
 - The *pid* of a process that a helper forks is written by the kernel, to memory that the new process does not inherit.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select
@@ -88,7 +86,7 @@ class Report:
         """Return the master of the child's terminal; -1 if it has sent none."""
         try:
             master = socket.recv_fds(self.sock, 1, 1)[1][0]
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return -1
         os.set_inheritable(master, False)
         return master

@@ -9,8 +9,6 @@ root, and another container cannot replace the path in a shared volume meanwhile
 mounted over others are checked to be what their name says (CVE-2025-31133).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -670,7 +668,7 @@ def mask(paths: list[str]) -> None:
     for path in paths:
         try:
             target = kernel.open_in_root(root, os.fsencode(path), os.O_PATH)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if _is_directory(target):
             tree = _make_filesystem(b"tmpfs", b"tmpfs", kernel.MS_RDONLY)
@@ -696,7 +694,7 @@ def make_readonly(paths: list[str]) -> None:
     for path in paths:
         try:
             target = kernel.open_in_root(root, os.fsencode(path), os.O_PATH)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         tree = kernel.open_tree(b"", recursive=True, dir_fd=target)
         kernel.set_mount_attributes(tree, b"", kernel.MOUNT_ATTR_RDONLY, recursive=True)

@@ -1,7 +1,5 @@
 """Dual logging: output that goes to a server is also stored in the format of `local`, so that it can be read back."""
 
-from __future__ import annotations
-
 from .lines import ByLine
 
 TYPE_CHECKING = False

@@ -4,8 +4,6 @@ Sockets on this host connect at once. For others, a child process (helper_proces
 returns the socket. A server is described by a dictionary with `network`, and with `host` and `port` or `paths`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -4,8 +4,6 @@ Owns the current file's descriptor and size. The format tells where an entry end
 compresses the files (privileged.py).
 """
 
-from __future__ import annotations
-
 import os
 
 TYPE_CHECKING = False

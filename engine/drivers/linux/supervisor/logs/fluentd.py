@@ -4,8 +4,6 @@ Source: moby daemon/logger/fluentd, fluent-logger-golang; Forward Protocol Speci
 `{"chunk": id}`. The id is the message's last 24 bytes, where the outlet finds it.
 """
 
-from __future__ import annotations
-
 import binascii
 import os
 import struct

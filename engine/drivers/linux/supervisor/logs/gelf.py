@@ -4,8 +4,6 @@ A message that needs more than 128 chunks is dropped, and empty lines are not se
 daemon/logger/gelf, Graylog2/go-gelf.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 

@@ -5,8 +5,6 @@ A message that is too large for a datagram is sent as a sealed file in memory. S
 systemd's JOURNAL_NATIVE_PROTOCOL.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

@@ -7,8 +7,6 @@ A chunk of 64 KiB can have thousands of lines. Encoding them one by one takes te
 over the chunk. All lines of a chunk have the same time.
 """
 
-from __future__ import annotations
-
 import time
 
 from .files import LogFile

@@ -4,8 +4,6 @@ A line longer than 16 KiB is split into parts, with an id, a number from 1 and w
 daemon/logger/copier.go). Text at the end without a newline is a part that is not the last.
 """
 
-from __future__ import annotations
-
 import os
 
 PARTIAL_SIZE = 16 * 1024

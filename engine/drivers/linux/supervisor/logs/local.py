@@ -7,8 +7,6 @@ moby daemon/logger/local/local.go, internal/logdriver/entry.proto.
 What lines of a chunk have in common is encoded once: lines of the same length have the same bytes before the text.
 """
 
-from __future__ import annotations
-
 import struct
 
 from .files import LogFile

@@ -9,8 +9,6 @@ A broken connection is replaced when there is something to send, with growing de
 sent incompletely or not acknowledged are sent again.
 """
 
-from __future__ import annotations
-
 import collections
 import errno
 import os

@@ -1,7 +1,5 @@
 """The writer for log plugins: the entries of the driver `local` without their trailing length, into a named pipe."""
 
-from __future__ import annotations
-
 from .local import encode
 from .outlet import Outlet
 from .remote import Remote

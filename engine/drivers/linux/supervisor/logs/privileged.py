@@ -3,8 +3,6 @@
 Steps that can take long run in a child process (helper_process.py).
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import zlib

@@ -1,7 +1,5 @@
 """A writer that splits chunks into lines, converts them to messages, and sends those to a server."""
 
-from __future__ import annotations
-
 from .lines import ByLine
 
 TYPE_CHECKING = False

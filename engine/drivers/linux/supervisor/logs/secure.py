@@ -3,8 +3,6 @@
 The settings (`tls`) are the server's `name`, `verify`, and the paths `ca`, `cert` and `key`, each "" for none.
 """
 
-from __future__ import annotations
-
 import _thread
 import select
 import socket

@@ -1,7 +1,5 @@
 """The writer for services that take logs over HTTP: it passes lines to the shipper (shipper_link.py)."""
 
-from __future__ import annotations
-
 import os
 
 from .outlet import ACK_SIZE, Outlet

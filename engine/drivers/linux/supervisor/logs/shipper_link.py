@@ -4,8 +4,6 @@ The first line of a connection describes the container. The shipper answers with
 cannot be used. Entries follow: HEAD, the text, and an id that the shipper returns when it is done with the entry.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket
@@ -50,7 +48,7 @@ def _connect(sock: socket.socket, server: LogPlan) -> None:
         fcntl.flock(log, fcntl.LOCK_EX)
         try:
             sock.connect(path)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             _start(path, log.fileno(), server)
             sock.connect(path)
         finally:

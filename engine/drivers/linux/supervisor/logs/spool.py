@@ -6,8 +6,6 @@ The first eight bytes are the position of the first entry that is not sent. Befo
 length. Nothing is written here while the server keeps up. Entries are removed in their order.
 """
 
-from __future__ import annotations
-
 import collections
 import os
 import struct

@@ -4,8 +4,6 @@ Every message ends with a newline. Over TLS, messages of RFC 5424 start with the
 not sent.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -6,8 +6,6 @@ have none, such as key updates, and thereby stop the output of all containers.
 Import this module only when it is needed, because `ssl` takes 3 MB.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl
@@ -69,7 +67,7 @@ class TlsConnection:
                 raise OSError(errno.EPROTO, "too many TLS records without data") from None
             if not data:
                 raise BlockingIOError from None
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+        except ssl.SSLZeroReturnError, ssl.SSLEOFError:
             pass
         self._bytes_without_data = 0
         return data

@@ -13,8 +13,6 @@ The supervisor passes it the plan that `drivers/linux/logging` made from the opt
 descriptors `spool_fd` and `cache_fd` (-1 for none), and `request(action, done)`, which leads to `privileged.perform`.
 """
 
-from __future__ import annotations
-
 from ..protocol import wire
 from .cached import Cached
 from .fluentd import open_fluentd

@@ -10,8 +10,6 @@ requests `hello`, `leave` and `shutdown` never change, so that an engine can rec
 The supervisor imports this module only under TYPE_CHECKING, because it does not load `typing`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Generic, Literal, NotRequired, TypedDict, TypeVar
 

@@ -4,8 +4,6 @@ runtime/plan.py makes plans, and the supervisor executes them. At run time they 
 imports this module only under TYPE_CHECKING, because it does not load `typing`.
 """
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 LogPlan = dict[str, Any]

@@ -7,8 +7,6 @@ Decoding marshal data from untrusted senders is not safe; only root can open the
 trusted, so its messages are plain words (`encode_words`).
 """
 
-from __future__ import annotations
-
 import array
 import marshal
 import os

@@ -4,8 +4,6 @@ Claims are files in `<exec-root>/groups`. Two engines on one host can use the sa
 the other's containers for orphans. The claim of a container without a cgroup (rootless) names its first process.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -130,7 +128,7 @@ def kill_first_process(claim: str) -> None:
                 kernel.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
             os.close(pidfd)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
 
 

@@ -7,8 +7,6 @@ The copier is confined, and is not trusted. It can ask for steps of a log that n
 process: the paths and addresses come from the plan that the supervisor has.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """The connected engines: receives their requests, and sends replies and notifications (protocol/messages.py)."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -3,8 +3,6 @@
 external_runtime.py has the runtime's command line, and process_table.py tracks the processes afterwards.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -5,8 +5,6 @@ namespace. There it mounts the overlay and binds the network namespace, so that 
 the runtime has exited, the processes become children of the supervisor, which is a subreaper.
 """
 
-from __future__ import annotations
-
 import array
 import os
 import resource
@@ -100,7 +98,7 @@ class Bundle:
         try:
             with open(f"{self.path}/{tag}.pid") as file:
                 return max(0, int(file.read()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def remove_files(self, tag: str) -> None:

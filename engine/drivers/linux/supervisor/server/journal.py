@@ -7,8 +7,6 @@ connected engine gets it anyway.
 The caller decides whether the exit must survive a power failure at once.
 """
 
-from __future__ import annotations
-
 import binascii
 import os
 
@@ -102,7 +100,7 @@ class Journal:
                         "finished_at_ns": int(finished),
                     }
                 )
-            except (ValueError, IndexError):
+            except ValueError, IndexError:
                 os.unlink(os.path.join(self.directory, name))
         return sorted(records, key=lambda exit_: int(exit_["finished_at_ns"]))
 

@@ -1,7 +1,5 @@
 """Forks children: opens what must be open before, and clones. child.py has the child's steps."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -3,8 +3,6 @@
 Each process begins as a child of this interpreter: launch.py forks it, and init/child.py has its steps.
 """
 
-from __future__ import annotations
-
 import os
 
 from .. import cgroups, id_maps, kernel

@@ -5,8 +5,6 @@ belong to the current run. They are the number of killed processes; with `--oom-
 container was short of memory.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 

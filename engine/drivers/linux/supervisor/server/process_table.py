@@ -5,8 +5,6 @@ must be reaped (helpers: placeholders, other runtimes, builders). native_runs.py
 and copier_link.py copies their streams.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

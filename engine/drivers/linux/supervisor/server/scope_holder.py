@@ -5,8 +5,6 @@ holder is killed after they have been read. It has a cgroup of its own below the
 its cgroups, such as Docker in Docker, must be able to move every process out of the scope itself.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -5,8 +5,6 @@ Owns the requests that an engine can send. Plans come ready to execute. Other mo
 (engine_connections.py). Single-threaded, so that forking is safe and nothing needs a lock.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

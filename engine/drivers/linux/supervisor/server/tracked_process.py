@@ -3,8 +3,6 @@
 Owns the pipes that are created before a start, and their duplicates for the next copier.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct
@@ -138,7 +136,7 @@ class Process:
         """Return what an ended container has used, and release its network namespace."""
         try:
             return usage.of_cgroup(self.group) | usage.of_interfaces(self.interfaces_fd)
-        except (ValueError, IndexError):  # A kernel with another format must not cost the exit.
+        except ValueError, IndexError:  # A kernel with another format must not cost the exit.
             return {}
         finally:
             _close(self.interfaces_fd)
