@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from benchmarks.comparison.client import IMAGE
 from benchmarks.comparison.engines import Engine
@@ -20,8 +20,6 @@ from benchmarks.comparison.host import IDLE_PROGRAM, BenchmarkError
 from benchmarks.comparison.real_size import real_size
 from benchmarks.comparison.timing import REGISTRY, Samples, start_registry, time_ms, wait_until_idle
 from tests.support.images import TestImage, image_of, layer_of
-
-T = TypeVar("T")
 
 CLIENTS = 8
 DOCKERFILE = f"""FROM {IMAGE}
@@ -33,7 +31,7 @@ CMD ["cat", "/all"]
 """
 
 
-def concurrently(action: Callable[[], T], count: int) -> list[T]:
+def concurrently[T](action: Callable[[], T], count: int) -> list[T]:
     """Do something `count` times, from eight threads."""
     with ThreadPoolExecutor(CLIENTS) as pool:
         return list(pool.map(lambda _: action(), range(count)))

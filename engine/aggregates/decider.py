@@ -7,11 +7,9 @@ loads the folded state of a stream, calls `decide`, and appends the returned eve
 
 import enum
 from collections.abc import Callable
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
-
-S = TypeVar("S")
 
 
 class Retention(enum.Enum):
@@ -52,7 +50,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         raise NotImplementedError
 
 
-class Decider(msgspec.Struct, Generic[S], frozen=True, kw_only=True):
+class Decider[S](msgspec.Struct, frozen=True, kw_only=True):
     """The rules for one kind of object: which events a command produces, and how events change the state.
 
     Attributes:

@@ -1,17 +1,13 @@
 """Helpers for the concurrent tasks of a build."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Generic, TypeVar
 
 import trio
 
 from engine.lib.errors import most_relevant_error
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-class Future(Generic[T]):
+class Future[T]:
     """A result or an error that one task sets, and that many can wait for."""
 
     def __init__(self) -> None:
@@ -39,7 +35,7 @@ class Future(Generic[T]):
         return self._result
 
 
-async def together(function: Callable[[U], Awaitable[T]], items: Iterable[U]) -> list[T]:
+async def together[U, T](function: Callable[[U], Awaitable[T]], items: Iterable[U]) -> list[T]:
     """Call a function for all items concurrently, and return the results in order.
 
     The first error cancels the other calls, and is raised without an exception group.

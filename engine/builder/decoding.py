@@ -4,7 +4,6 @@ Large requests are decoded in a thread, because counting and converting takes so
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 from google.protobuf.message import Message
@@ -15,9 +14,6 @@ from engine.lib.rpc.grpc import Call, Status
 from engine.lib.rpc.messages import decode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 
-M = TypeVar("M", bound=Message)
-T = TypeVar("T")
-
 REQUEST_BYTES_MAX = 1 << 20
 _WITH_A_GRAPH = (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest)
 """Requests that contain graphs or results may have the protocol's maximal length."""
@@ -25,7 +21,7 @@ _INLINE_BYTES_MAX = 16 << 10
 _decoding = trio.CapacityLimiter(1)
 
 
-async def read_request(call: Call, kind: type[M]) -> M:
+async def read_request[M: Message](call: Call, kind: type[M]) -> M:
     """Return the only message of a call. Raises Status(INVALID, EXHAUSTED)."""
     call.messages.bytes_max = grpc.MESSAGE_BYTES_MAX if kind in _WITH_A_GRAPH else REQUEST_BYTES_MAX
     body = await call.messages.one()
@@ -40,7 +36,7 @@ async def read_graph(definition: bytes) -> Graph:
     return await run_decoder(definition, lambda: from_definition(definition))
 
 
-async def run_decoder(body: bytes, decoder: Callable[[], T]) -> T:
+async def run_decoder[T](body: bytes, decoder: Callable[[], T]) -> T:
     """Run the decoder of a body, in a thread if the body is large."""
     if len(body) <= _INLINE_BYTES_MAX:
         return decoder()

@@ -1,15 +1,13 @@
 """What the rest of the engine sees of a log. `Application` and `ReadOnlyLog` implement both protocols."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.eventlog.archive.store import Archive
 from engine.eventlog.pump import Pump
 from engine.eventlog.write.application import Committed
 from engine.eventlog.write.writer import Commits
-
-S = TypeVar("S")
 
 
 class EventReader(Protocol):
@@ -28,13 +26,13 @@ class EventReader(Protocol):
 
     def history(self, stream: str, after_version: int = 0) -> Iterator[Recorded]: ...
 
-    def state(self, decider: Decider[S], key: str) -> S: ...
+    def state[S](self, decider: Decider[S], key: str) -> S: ...
 
-    async def load(self, decider: Decider[S], key: str) -> S: ...
+    async def load[S](self, decider: Decider[S], key: str) -> S: ...
 
-    def newest(self, decider: Decider[S], key: str) -> S: ...
+    def newest[S](self, decider: Decider[S], key: str) -> S: ...
 
-    def pending(self, decider: Decider[S]) -> list[S]: ...
+    def pending[S](self, decider: Decider[S]) -> list[S]: ...
 
     def live(self, decider: Decider[Any]) -> tuple[str, ...]: ...
 

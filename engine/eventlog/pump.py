@@ -13,7 +13,7 @@ every state.
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
@@ -21,7 +21,6 @@ from engine.aggregates.decider import Decider, Recorded
 from engine.eventlog.derived.folds import Folds
 from engine.lib.errors import StuckError
 
-S = TypeVar("S")
 RING_EVENTS = 2048
 RING_BYTES = 8 << 20
 CHUNK_EVENTS = 256
@@ -167,7 +166,7 @@ class Pump:
                 self._sleepers[topic].discard(sleeper)
         return sleeper.cursor
 
-    async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
+    async def until[S](self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
         """Wait until `predicate` holds for the committed state of a stream, and return that state.
 
         Also returns when the stream ends, because no further state will come; check the result. A stream without events
@@ -175,7 +174,7 @@ class Pump:
         """
         return await self._wait(decider, key, _Waiter(predicate, is_for_outcome=False))
 
-    async def outcome(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
+    async def outcome[S](self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
         """Like `until`, for a state that a reactor must bring about.
 
         Raises:
@@ -190,7 +189,7 @@ class Pump:
                 waiter.error = error.again()
                 waiter.arrived.set()
 
-    async def _wait(self, decider: Decider[S], key: str, waiter: _Waiter) -> S:
+    async def _wait[S](self, decider: Decider[S], key: str, waiter: _Waiter) -> S:
         stream = decider.stream(key)
         waiters = self._waiters.setdefault(stream, [])
         waiters.append(waiter)

@@ -8,7 +8,7 @@ import contextlib
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 from urllib.parse import quote
 
 import msgspec
@@ -30,7 +30,6 @@ from engine.eventlog.write.writer import Commits
 from engine.lib.errors import DriverError, ErrorKind
 from engine.projections.base import Projection
 
-S = TypeVar("S")
 _ROWS = (
     "SELECT rowid, originator_id, originator_version, topic, state FROM stored_events"
     " WHERE rowid>=? AND rowid<=? ORDER BY rowid"
@@ -170,16 +169,16 @@ class ReadOnlyLog:
     def history(self, stream: str, after_version: int = 0) -> Iterator[Recorded]:
         return iter(())
 
-    def state(self, decider: Decider[S], key: str) -> S:
+    def state[S](self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
-    async def load(self, decider: Decider[S], key: str) -> S:
+    async def load[S](self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
-    def newest(self, decider: Decider[S], key: str) -> S:
+    def newest[S](self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
-    def pending(self, decider: Decider[S]) -> list[S]:
+    def pending[S](self, decider: Decider[S]) -> list[S]:
         return []
 
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -27,7 +26,6 @@ from engine.lib.errors import DriverError, StuckError
 from engine.planning.claims import Claims
 from engine.projections.views import Views
 
-S = TypeVar("S")
 BATCH_COMMANDS = 50
 
 
@@ -180,7 +178,7 @@ async def follow_log(
     await bulkhead.supervise(follow)
 
 
-async def follow_states(
+async def follow_states[S](
     store: StateStore,
     decider: Decider[S],
     keys: Iterable[str],

@@ -4,7 +4,6 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
 import trio
 
@@ -12,7 +11,6 @@ from engine.lib.errors import DriverError
 
 logger = logging.getLogger("ishmael.retries")
 
-T = TypeVar("T")
 BACKOFF_S = (0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 15.0, 15.0, 15.0)
 """The delays between attempts. Together they outlast an outage of a minute."""
 OUTAGE_S_MAX = 90.0
@@ -72,7 +70,7 @@ class Retries:
         return True
 
 
-async def retried(
+async def retried[T](
     attempt: Callable[[], Awaitable[T]],
     backoff_s: Sequence[float] = BACKOFF_S,
     may_pass: Callable[[DriverError], bool] = lambda error: error.retriable,

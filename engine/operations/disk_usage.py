@@ -8,7 +8,6 @@ docs/internals/decisions/0013-sizes-on-disk.md.
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 import trio
 
@@ -23,7 +22,6 @@ from engine.projections.views import Views
 from engine.reactors.container.output.log_spec import log_paths
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 STOPPED = frozenset({Status.CREATED, Status.EXITED})
 
 ContainerSizes = Sequence[tuple[ContainerState, int]]
@@ -129,7 +127,7 @@ class Sizes:
         return {**cached, **sizes}
 
 
-class SingleFlight(Generic[T]):
+class SingleFlight[T]:
     """Lets concurrent callers share one run of a slow function.
 
     A caller that arrives while the function is running gets the result of that run, and does not start another.
@@ -165,7 +163,7 @@ class SingleFlight(Generic[T]):
             outcome.ended.set()
 
 
-class _Outcome(Generic[T]):
+class _Outcome[T]:
     """The end of one run. `values` has one value if the work succeeded."""
 
     def __init__(self) -> None:

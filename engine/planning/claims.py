@@ -9,7 +9,7 @@ import enum
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -26,8 +26,6 @@ from engine.planning.upgrade import targets
 from engine.projections.containers import Containers, images_of, networks_of
 from engine.projections.images import Images
 from engine.projections.views import Views
-
-S = TypeVar("S")
 
 
 class Claim(enum.Enum):
@@ -75,7 +73,7 @@ class NewestStates(Protocol):
     @property
     def position(self) -> int: ...
 
-    def pending(self, decider: Decider[S]) -> list[S]: ...
+    def pending[S](self, decider: Decider[S]) -> list[S]: ...
 
 
 class Claims:

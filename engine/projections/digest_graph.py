@@ -2,15 +2,12 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import reduce
-from typing import Generic, TypeVar
-
-V = TypeVar("V")
 
 OWN_STREAM = ""
 """The origin of a value that has its own stream. Any other origin is the id of an image with legacy records."""
 
 
-class Nodes(Generic[V]):
+class Nodes[V]:
     """Values by key, each of which refers to some digests. Several streams may have a value for one key.
 
     Args:

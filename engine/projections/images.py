@@ -6,7 +6,7 @@
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import cache, reduce
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -26,8 +26,6 @@ from engine.lib.gocompat import regexp
 from engine.projections.digest_graph import OWN_STREAM, Nodes
 from engine.projections.states import States
 from engine.projections.uses import Uses
-
-S = TypeVar("S")
 
 _ID = regexp.compile(r"(?:sha256:)?[0-9a-f]{64}")
 _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
@@ -99,7 +97,7 @@ class Names(msgspec.Struct, frozen=True):
         return (*self.tags, *self.digests)
 
 
-class _Part(States[S]):
+class _Part[S](States[S]):
     """The projection of an aggregate that reports all its changes to `Images`."""
 
     def __init__(

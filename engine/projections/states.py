@@ -4,19 +4,16 @@ Folds the streams and drops those that have ended. Subclasses override `changed`
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Generic, TypeVar
 
 import msgspec
 
 from engine.aggregates.decider import Decider, Recorded
 from engine.lib.errors import AmbiguousPrefixError, Reason
 
-S = TypeVar("S")
-
 PREFIX_LENGTH_MIN = 1
 
 
-class States(Generic[S]):
+class States[S]:
     """A projection (base.Projection) from keys to states. An ended stream is dropped when `changed` is called."""
 
     def __init__(self, decider: Decider[S], state_type: type[S]) -> None:

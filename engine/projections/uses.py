@@ -2,12 +2,9 @@
 
 from collections import Counter
 from collections.abc import Collection
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-class Uses(Counter[T]):
+class Uses[T](Counter[T]):
     """The number of users of each value. A value without users is not in it."""
 
     def move(self, before: Collection[T], after: Collection[T]) -> None:

@@ -13,7 +13,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -60,7 +60,6 @@ DIVERGED = (
     " --force-new-cluster` here; otherwise leave the swarm and join it again"
 )
 
-T = TypeVar("T")
 _LOGGER = logging.getLogger("ishmael.raft")
 
 
@@ -507,7 +506,7 @@ class Node:
         events = sum(len(entry.data) for entry in entries) // EVENT_BYTES
         await self._persist(partial(self._recorder.write, hard_state=self._hard_state), entries, events)
 
-    async def _persist(self, write: Callable[[T], None], group: T, events: int) -> None:
+    async def _persist[T](self, write: Callable[[T], None], group: T, events: int) -> None:
         """Repeat a write until the disk takes it."""
         while True:
             try:

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ from replay.log.lookup import find_stream
 from replay.log.moments import Moment, parse_moment
 from replay.log.state import NotFoundError, StateAt, UnknownNameError, state_at
 from replay.output.local_time import LocalTime
-
-T = TypeVar("T")
 
 STDOUT = "-"
 _SQLITE_HEADER = b"SQLite format 3\0"
@@ -69,7 +67,7 @@ class Invocation:
                 return invocation
         raise NotFoundError("only managers have the log of a swarm: specify a manager's data root with --log")
 
-    def in_any_log(self, query: Callable[[Invocation], T]) -> T:
+    def in_any_log[T](self, query: Callable[[Invocation], T]) -> T:
         """Run a query on each log in turn, and return the first result for which it does not raise NotFoundError.
 
         Raises:

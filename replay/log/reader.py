@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 from urllib.parse import quote
 
 from engine.aggregates.decider import Event, Recorded
@@ -23,7 +23,6 @@ from engine.eventlog.disk_space import is_full
 UNREADABLE = (sqlite3.Error, UnicodeDecodeError)
 """The exceptions for a damaged file: Python cannot decode some of the names and messages that SQLite finds in it."""
 
-E = TypeVar("E", bound=Event)
 
 IS_CLUSTER = "SELECT 1 FROM sqlite_master WHERE name='raft_state'"
 COMMITTED = "SELECT last FROM entries WHERE entry=(SELECT committed FROM raft_state)"
@@ -191,7 +190,7 @@ class LogReader:
         if last >= self.archive.floor and len(rows) > len(self._longest):
             self._longest = rows
 
-    def latest(self, kind: type[E]) -> E | None:
+    def latest[E: Event](self, kind: type[E]) -> E | None:
         """Return the newest event of a type."""
         aggregate = kind.NAME.partition(".")[0]
         topic = f"{kind.NAME}@"

@@ -1,7 +1,6 @@
 """Finds single objects in a swarm's log and rebuilds their state, without reading the whole log."""
 
 from collections.abc import Iterator
-from typing import TypeVar
 
 from engine.aggregates.decider import Decider
 from engine.aggregates.swarm import node, task
@@ -23,10 +22,9 @@ _LEDGERS = {
 }
 _DECIDERS = {decider.name: decider for decider in SWARM_DECIDERS}
 SHOWN_MAX = 5
-S = TypeVar("S")
 
 
-def state_of(log: Log, decider: Decider[S], key: str, upto: int | None = None) -> S:
+def state_of[S](log: Log, decider: Decider[S], key: str, upto: int | None = None) -> S:
     """Return an object's state at a position; by default at the end."""
     state = decider.initial(key)
     for recorded in log.history(decider.stream(key), upto=upto):

@@ -14,13 +14,10 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 from tests.deadlines import PATIENCE
 from tests.support.engine import COMMAND_S, ROOT
 from tests.support.processes import descendants
-
-T = TypeVar("T")
 
 GATEWAY = "192.0.2.1"
 KERNEL_SETTINGS = {
@@ -60,7 +57,7 @@ exec tini -- sleep infinity
 """
 
 
-def wait_for(fact: Callable[[], T], what: str, timeout_s: float = 120) -> T:
+def wait_for[T](fact: Callable[[], T], what: str, timeout_s: float = 120) -> T:
     """Repeat a check until its result is truthy. It pauses between checks, because each starts a large program."""
     deadline = time.monotonic() + timeout_s * PATIENCE
     while not (value := fact()):
@@ -173,7 +170,7 @@ class Host:
         os.kill(descendants(wrapper.pid)[0], number)
         wrapper.wait(COMMAND_S)
 
-    def wait_for(self, fact: Callable[[], T], what: str) -> T:
+    def wait_for[T](self, fact: Callable[[], T], what: str) -> T:
         """Like `wait_for`, but fails as soon as a service has ended."""
 
         def check() -> T:

@@ -7,14 +7,12 @@ effect. Does not know: what the calls do.
 import math
 from collections.abc import Callable
 from random import Random
-from typing import TypeVar
 
 import trio
 
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.disk import Disk
 
-T = TypeVar("T")
 SLOW_S = (0.001, 0.02, 0.3, 2.5, 12.0)
 
 
@@ -46,7 +44,7 @@ class Faults:
         self.on = False
         self.disk.heal()
 
-    async def perform(
+    async def perform[T](
         self,
         gate: Gate,
         verb: str,

@@ -9,7 +9,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -148,11 +148,8 @@ def logged(launch: Launch, stream: str = "") -> str:
     return "".join(entry["log"] for entry in entries(launch) if stream in ("", entry["stream"]))
 
 
-H = TypeVar("H", bound=RuntimeFixture)
-
-
 @contextlib.asynccontextmanager
-async def runtime_fixture(
+async def runtime_fixture[H: RuntimeFixture](
     directory: Path,
     layer: Path,
     *,

@@ -6,7 +6,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
@@ -21,7 +21,6 @@ from tests.twin.observations import response
 from tests.twin.requests import CONTAINERS, IDLES, REMOTE
 from tests.twin.twins import REGISTRY_PORT, DivergedError, Twins
 
-T = TypeVar("T")
 GONE = "/srv/gone"
 """Below the daemon's root or the host's: the source of a bind, which is deleted after the container has run."""
 MAC_ADDRESS = "02:00:00:00:00:07"
@@ -37,7 +36,7 @@ class _Alone(Twins):
         self.counts = Counter()
         self.history = []
 
-    def both(self, action: Callable[[Daemon], T]) -> tuple[T, T]:
+    def both[T](self, action: Callable[[Daemon], T]) -> tuple[T, T]:
         try:
             result = action(self.docker)
         except AssertionError as error:  # The step has raced with a container's exit, for which nothing waits here.

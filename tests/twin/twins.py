@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from tests.support.engine import PATIENCE, Daemon, Engine, add_namespace, running_engine
@@ -20,8 +20,6 @@ from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.dockerd import Dockerd, running_dockerd, version_of
 from tests.support.servers.registry import running_registry, tool
 from tests.twin.differences import Difference, difference_list, differences
-
-T = TypeVar("T")
 
 CURRENT_VERSION = 28
 """A dockerd on PATH is the peer if it has at least this version."""
@@ -85,7 +83,7 @@ class Twins:
         self.history: list[str] = []
         self.unlisted: dict[str, Difference] = {}
 
-    def both(self, action: Callable[[Daemon], T]) -> tuple[T, T]:
+    def both[T](self, action: Callable[[Daemon], T]) -> tuple[T, T]:
         """Call a function with both daemons at the same time. Return the results of dockerd and of the engine."""
         docker, ishmael = self._pool.map(action, (self.docker, self.ishmael))
         return docker, ishmael

@@ -6,7 +6,7 @@ and the real-time limits are then refused. The module does no I/O: the caller sa
 runconfig/hostconfig_unix.go validateResources, pkg/sysinfo parseUintList.
 """
 
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -58,9 +58,6 @@ UPDATABLE = (
 """
 
 
-R = TypeVar("R", bound=Resources)
-
-
 class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The resources that the host can give to containers.
 
@@ -75,7 +72,7 @@ class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
     limits: frozenset[str] = ALL_LIMITS
 
 
-class Admission(Generic[R]):
+class Admission[R: Resources]:
     """The working state while a container's resource limits are being checked.
 
     It removes limits that the host does not support from `resources`, and collects a warning for each.
@@ -95,7 +92,7 @@ class Admission(Generic[R]):
         self.resources = replace(self.resources, **values)
 
 
-def admitted(resources: R, facts: ResourceFacts, *, update: bool = False) -> tuple[R, tuple[str, ...]]:
+def admitted[R: Resources](resources: R, facts: ResourceFacts, *, update: bool = False) -> tuple[R, tuple[str, ...]]:
     """Check limits against each other and against the host.
 
     Args:

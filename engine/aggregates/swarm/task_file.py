@@ -6,7 +6,7 @@ types, stored names, and the type of the value. Source of the messages: swarmkit
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, Generic, TypeVar, assert_never
+from typing import ClassVar, assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -96,10 +96,7 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True):
     templating: Driver | None = None
 
 
-S = TypeVar("S", bound=FileState)
-
-
-class FileKind(Generic[S]):
+class FileKind[S: FileState]:
     """The rules for either swarm secrets or swarm configs. There is one instance for each.
 
     Args:

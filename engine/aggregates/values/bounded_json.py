@@ -3,11 +3,9 @@
 A limit on bytes is not enough: `{},` has three bytes, and takes a hundred once it is decoded.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
-
-T = TypeVar("T")
 
 VALUES_MAX = 250_000
 """The most values in a document. Real ones have a few thousand; an image that exposes every port has 200,000."""
@@ -29,7 +27,7 @@ def decode(body: bytes) -> Any:
     return decode_as(body, object)
 
 
-def decode_as(body: bytes, kind: type[T], values_max: int = VALUES_MAX) -> T:
+def decode_as[T](body: bytes, kind: type[T], values_max: int = VALUES_MAX) -> T:
     """Decode a JSON document to the type `kind`, after checking that it has at most `values_max` values.
 
     Raises:

@@ -6,7 +6,7 @@ Struct, and converted. Error messages are moby's (daemon/server/httputils/httput
 """
 
 from itertools import islice, repeat
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -17,8 +17,6 @@ from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.json_matching import fold
 from engine.lib.gocompat.unicode import without_lone_surrogates
-
-T = TypeVar("T")
 
 JSON = "application/json"
 DEPTH_MAX = 64
@@ -37,7 +35,7 @@ _INLINE_BYTES_MAX = 64 << 10
 _decoding = trio.CapacityLimiter(1)
 
 
-async def decode_body(
+async def decode_body[T](
     request: EngineRequest, body_type: type[T], *, required: bool = True, eof: str = EOF, peek: bool = False
 ) -> T:
     """Decode a request's JSON body.
@@ -68,7 +66,7 @@ async def decode_body(
     return decode_json(body, body_type, ignored_fields)
 
 
-def decode_json(body: bytes, body_type: type[T], ignored_fields: list[str] | None = None) -> T:
+def decode_json[T](body: bytes, body_type: type[T], ignored_fields: list[str] | None = None) -> T:
     """Decode one document, and add its unknown fields to a list. Raises Rejected(INVALID) `invalid JSON: ...`."""
     try:
         # Go replaces invalid UTF-8 and lone surrogates by U+FFFD.

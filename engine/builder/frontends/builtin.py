@@ -5,7 +5,6 @@ The frontend is a generator without I/O (engine/formats/dockerfile/interface.py)
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -41,7 +40,6 @@ from engine.formats.llb.source_policy import NotAnImageError
 from engine.lib.clock import SECOND_NS, Clock
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 
-T = TypeVar("T")
 _LOOKUPS_MAX = 8
 _CONFIG_BYTES_MAX = 16 << 20
 
@@ -62,7 +60,7 @@ class FrontendRunner:
         """Return a Dockerfile's graphs and configurations. Raises Rejected, DriverError or SolveError."""
         return await self._dockerfiles.convert(request, partial(self._answer, build))
 
-    async def answer(self, build: Build, asking: Asking[T]) -> T:
+    async def answer[T](self, build: Build, asking: Asking[T]) -> T:
         """Answer all questions of a short computation that evaluates no Dockerfile, and return its result."""
         return await drive_async(asking, partial(self._answer, build))
 

@@ -9,7 +9,6 @@ import json
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -40,7 +39,6 @@ from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.lib.sockets.descriptors import UntrustedClientSockets
 
-M = TypeVar("M", bound=Message)
 CONNECT_TIMEOUT_S = 5.0
 """How long a build waits for its session, because both start at the same time."""
 HEALTH_INTERVAL_S, SILENCE_S = 5.0, 30.0
@@ -387,7 +385,7 @@ class Sessions:
                 await grpc.finish(stream)
 
 
-def decode_response(message: bytes, kind: type[M]) -> M:
+def decode_response[M: Message](message: bytes, kind: type[M]) -> M:
     """Read a client's message. Raises DriverError(INVALID)."""
     try:
         return decode(message, kind)

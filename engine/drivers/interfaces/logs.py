@@ -1,14 +1,12 @@
 """The interface for reading the output of containers. The copier, another process, writes it."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
 from engine.aggregates.values.logging.files import LogFile
 from engine.lib.concurrency.quotas import Charge
-
-T = TypeVar("T")
 
 ALL_LINES = -1
 
@@ -51,7 +49,7 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
 class Logs(Protocol):
     """Logs in files on this host: of drivers that write files, and caches of the others."""
 
-    def read(
+    def read[T](
         self,
         log: LogFile,
         query: LogQuery,

@@ -3,7 +3,7 @@
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import ClassVar, Protocol, TypeVar
+from typing import ClassVar, Protocol
 
 import msgspec
 
@@ -50,9 +50,6 @@ class VolumeAnswer(Answer, frozen=True):
     capabilities: _Capabilities = _Capabilities()
 
 
-A = TypeVar("A", bound=Answer)
-
-
 class Plugin(msgspec.Struct, frozen=True, kw_only=True):
     """A plugin that the engine knows.
 
@@ -97,7 +94,7 @@ class PluginReader(Protocol):
 class Plugins(PluginReader, Protocol):
     """Also calls plugins, with the same errors."""
 
-    async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
+    async def call[A: Answer](self, name: str, method: str, request: object, answer: type[A]) -> A:
         """Call `VolumeDriver.Mount` or another method. A response with `Err` is raised. Only connecting is retried."""
         ...
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Sequence
 import trio
 from msgspec.structs import replace
 
-from engine.drivers.interfaces.plugins import A, Answer, Plugin, not_found
+from engine.drivers.interfaces.plugins import Answer, Plugin, not_found
 from engine.drivers.plugins import client
 from engine.drivers.plugins.discovery import discover
 from engine.lib.errors import DriverError, ErrorKind
@@ -38,7 +38,7 @@ class HostPlugins:
             raise DriverError("find plugin", message, kind=ErrorKind.NOT_FOUND)
         return plugin
 
-    async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
+    async def call[A: Answer](self, name: str, method: str, request: object, answer: type[A]) -> A:
         plugin = await self._activated(name, patient=True)
         try:
             return await self._call(plugin, method, request, answer, self._patience_s)
@@ -99,6 +99,8 @@ class HostPlugins:
                 raise not_found(name)
         return self._plugins[name]
 
-    async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A], patience_s: float) -> A:
+    async def _call[A: Answer](
+        self, plugin: Plugin, method: str, request: object, answer: type[A], patience_s: float
+    ) -> A:
         status, body = await client.post(plugin, self._tls.get(plugin.name), method, request, patience_s)
         return client.decode(method, status, body, answer)

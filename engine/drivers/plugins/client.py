@@ -11,7 +11,7 @@ import httpcore
 import msgspec
 import trio
 
-from engine.drivers.interfaces.plugins import A, Answer, Plugin, PluginRefused
+from engine.drivers.interfaces.plugins import Answer, Plugin, PluginRefused
 from engine.drivers.plugins.sockets import pinned
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat.json_matching import fold
@@ -98,7 +98,7 @@ async def _body(method: str, response: httpcore.Response) -> bytes:
     return bytes(answer)
 
 
-def decode(method: str, status: int, body: bytes, answer_type: type[A]) -> A:
+def decode[A: Answer](method: str, status: int, body: bytes, answer_type: type[A]) -> A:
     """Decode a response. Raises DriverError for the plugin's error, which is NOT_IMPLEMENTED for an unknown method."""
     text = body.decode(errors="replace").strip()
     if not text and answer_type is Answer and status == 200:

@@ -9,7 +9,7 @@ from engine.drivers.plugins.sockets import pinned
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import Connection, StreamClosedError
-from engine.lib.rpc.messages import M, decode, encode
+from engine.lib.rpc.messages import decode, encode
 
 CALL_S = 120
 ANSWER_BYTES_MAX = 64 << 10
@@ -23,7 +23,7 @@ _ERROR_KINDS = {
 }
 
 
-async def call(address: str, method: str, request: Message, answer: type[M]) -> M:
+async def call[M: Message](address: str, method: str, request: Message, answer: type[M]) -> M:
     """Call a method, such as `Node/NodeGetInfo`, at `unix://PATH`.
 
     Raises:

@@ -22,7 +22,6 @@ from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError
 from engine.lib.gocompat import regexp
 from engine.lib.printable import printable
-from engine.lib.rpc.messages import M
 from engine.lib.rpc.proto import nri_pb2 as pb
 from engine.lib.rpc.proto.ttrpc_pb2 import Request
 from engine.lib.rpc.ttrpc import ANSWER_S, Connection, read
@@ -60,7 +59,7 @@ class _Plugin:
         self.registered.set()
         return ""
 
-    async def call(self, method: str, request: Message, kind: type[M]) -> M:
+    async def call[M: Message](self, method: str, request: Message, kind: type[M]) -> M:
         return await self.connection.call(SERVICE, method, request, kind)
 
     async def validate(self, request: pb.Validate) -> None:

@@ -5,15 +5,12 @@ Source: containerd docs/hosts.md.
 
 import os
 import tomllib
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
 
 from engine.drivers.registry.policy import EVERYTHING, HUB_HOST, Capability, Endpoint, TlsSettings
 from engine.lib.errors import DriverError, ErrorKind
-
-T = TypeVar("T")
 
 
 class _Host(msgspec.Struct, kw_only=True):
@@ -82,5 +79,5 @@ def _endpoint(url: str, settings: _Host, folder: str, domain: str, own_host: str
     )
 
 
-def _listed(value: str | tuple[T, ...]) -> tuple[str | T, ...]:
+def _listed[T](value: str | tuple[T, ...]) -> tuple[str | T, ...]:
     return (value,) if isinstance(value, str) else value

@@ -7,7 +7,6 @@ are added to a request.
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
-from typing import TypeVar
 
 import httpx
 import msgspec
@@ -36,7 +35,6 @@ SILENT_MIRROR_S = 120.0
 """How long a mirror is asked last after a request to it has timed out."""
 _OTHER_CHALLENGES_MAX = 3
 """How many challenges of other hosts one request answers: a gateway can lead to another, and a token can be stale."""
-T = TypeVar("T")
 
 
 class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,7 +91,7 @@ class Session:
         """Return the response of the first endpoint that succeeds, with its body unread. Raises as `_ask_in_turn`."""
         return await self._ask_in_turn(request, partial(self._send, stack, request=request))
 
-    async def _ask_in_turn(self, request: RegistryRequest, ask: Callable[[Endpoint], Awaitable[T]]) -> T:
+    async def _ask_in_turn[T](self, request: RegistryRequest, ask: Callable[[Endpoint], Awaitable[T]]) -> T:
         """Return the result of the first endpoint that succeeds.
 
         As in moby, a mirror's error never hides the registry's.
@@ -125,7 +123,7 @@ class Session:
         timed_out_at = self._timed_out_at.get(endpoint.base)
         return endpoint.mirror and timed_out_at is not None and trio.current_time() < timed_out_at + SILENT_MIRROR_S
 
-    async def _ask_each(
+    async def _ask_each[T](
         self,
         request: RegistryRequest,
         ask: Callable[[Endpoint], Awaitable[T]],

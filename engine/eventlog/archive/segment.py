@@ -16,7 +16,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -37,7 +37,6 @@ LEVEL = 12
 _TRAILER = struct.Struct(">QI8s")
 _DAMAGE_ERRORS = (OSError, ValueError, IndexError, OverflowError, RecursionError, struct.error, msgspec.MsgspecError)
 """What reading a damaged or forged file can raise."""
-T = TypeVar("T")
 
 Row = tuple[int, str, int, str, bytes]
 """(position, stream, version, topic, state)"""
@@ -248,7 +247,7 @@ class SegmentFile:
         return self._decoded(place, _Columns)
 
     @contextlib.contextmanager
-    def _decoded(self, place: BlockPlace, kind: type[T]) -> Iterator[T]:
+    def _decoded[T](self, place: BlockPlace, kind: type[T]) -> Iterator[T]:
         """Yield a block's columns. All errors, also those while the columns are used, become SegmentError."""
         try:
             with self.path.open("rb") as file:

@@ -14,7 +14,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -45,7 +45,6 @@ from engine.lib.wal_index import prepare_wal_index
 from engine.projections.base import Projection
 from engine.projections.dispatcher import ProjectionDispatcher
 
-S = TypeVar("S")
 _LOGGER = logging.getLogger("ishmael.log")
 _ARCHIVER_CAUSE = Cause(actor="reactor:archive", correlation="archive")
 MakeCommitter = Callable[[LogRecorder, LogFile], Committer]
@@ -360,7 +359,7 @@ class Application:
         """The last position that is on disk and in all projections."""
         return self.pump.position
 
-    def state(self, decider: Decider[S], key: str) -> S:
+    def state[S](self, decider: Decider[S], key: str) -> S:
         """Return the committed state of a stream, from memory.
 
         An unknown stream has its initial state. So has one that ended long ago or before this start; see `load`.
@@ -368,7 +367,7 @@ class Application:
         state: S = self._folds.get(decider.stream(key))
         return state
 
-    async def load(self, decider: Decider[S], key: str) -> S:
+    async def load[S](self, decider: Decider[S], key: str) -> S:
         """Like `state`, but read an ended stream from the log if memory lacks it, and remember it for a while.
 
         Raises:
@@ -394,7 +393,7 @@ class Application:
             state = decider.evolve(decider.initial(key_of(stream)) if begins else state, recorded.event)
         return state
 
-    def newest(self, decider: Decider[S], key: str) -> S:
+    def newest[S](self, decider: Decider[S], key: str) -> S:
         """Return the state on which the next command is decided, including events that wait for the disk.
 
         Used to compose transactions: commands that are passed to `execute` without an `await` in between are decided on
@@ -403,7 +402,7 @@ class Application:
         state: S = self._newest(decider.stream(key))
         return state
 
-    def pending(self, decider: Decider[S]) -> list[S]:
+    def pending[S](self, decider: Decider[S]) -> list[S]:
         """Return the newest states of an aggregate's streams whose events wait for the disk. No projection has them."""
         return [self._newest(stream) for stream in self._pending if kind_of(stream) == decider.name]
 

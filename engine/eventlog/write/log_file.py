@@ -7,7 +7,7 @@ again. Does not know: what is written.
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -22,7 +22,6 @@ JOB_COMMITS = 32
 """A job counts as this many commits: 256 deleted rows change about a hundred pages."""
 
 _LOGGER = logging.getLogger("ishmael.log")
-T = TypeVar("T")
 
 
 class LogFile:
@@ -79,7 +78,7 @@ class LogFile:
             self._busy = False
             self._wake()
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Run another blocking function on the writer's connection, between two groups.
 
         Raises:

@@ -1,7 +1,7 @@
 """The frontend's interface for the engine: takes options, yields questions, and returns a graph for each platform."""
 
 from collections.abc import Generator, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -35,7 +35,6 @@ from engine.formats.dockerfile.validate import validate_base_images, validate_ca
 from engine.formats.llb.graph import Excerpt, SourceFile
 from engine.formats.llb.operations import Platform
 
-T = TypeVar("T")
 SIZE_MAX = 16 << 20
 BUILTIN_IMAGES = ("docker/dockerfile", "docker/dockerfile-upstream")
 _CAPABILITIES = frozenset(
@@ -133,7 +132,9 @@ def _images(
     return Outcome(images=tuple(built), multi_platform=options.is_multi_platform)
 
 
-def _with_warnings(conversion: Generator[Question, Any, T], linter: Linter, vertex: str) -> Generator[Question, Any, T]:
+def _with_warnings[T](
+    conversion: Generator[Question, Any, T], linter: Linter, vertex: str
+) -> Generator[Question, Any, T]:
     """Run the work, and show the linter's findings, also if it fails."""
     failure = None
     try:

@@ -6,7 +6,7 @@ frontend can add the line of the Dockerfile. `drive` in this module shows the lo
 """
 
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -135,8 +135,7 @@ class LintWarning(Value, frozen=True):
 
 
 Question = ReadFiles | ResolveImages | ReadTime | Warn
-T = TypeVar("T")
-Asking = Generator[Question, Any, T]
+type Asking[T] = Generator[Question, Any, T]
 """A computation that needs answers."""
 Answerer = Callable[[Question], Awaitable[object]]
 """Returns the answer to a question, or raises Rejected."""
@@ -279,7 +278,7 @@ def drive(frontend: Frontend, answer: Callable[[Question], Any]) -> Outcome | Ex
         return outcome
 
 
-async def drive_async(asking: Asking[T], answer: Answerer) -> T:
+async def drive_async[T](asking: Asking[T], answer: Answerer) -> T:
     """Like `drive`, for a function that waits for each answer. The computation runs on the caller's event loop."""
     try:
         question = next(asking)

@@ -2,7 +2,6 @@
 
 import ipaddress
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -16,7 +15,6 @@ from engine.lib.gocompat import regexp
 from engine.lib.gocompat.strconv import boolean
 from engine.lib.gocompat.text import csv_fields, quoted
 
-T = TypeVar("T")
 PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
 _MODES = {"": "default", "default": "default", "pull": "pull", "local": "local"}
 _NETWORKS = {"": Network.SANDBOX, "sandbox": Network.SANDBOX, "none": Network.NONE, "host": Network.HOST}
@@ -119,7 +117,7 @@ def _multi_platform(attributes: Mapping[str, str], arguments: Mapping[str, str],
     return is_enabled
 
 
-def _choice(choices: Mapping[str, T], text: str, description: str) -> T:
+def _choice[T](choices: Mapping[str, T], text: str, description: str) -> T:
     if text not in choices:
         raise DockerfileSyntaxError(f"invalid {description} {text}")
     return choices[text]

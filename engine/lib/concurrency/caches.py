@@ -4,15 +4,13 @@ import functools
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar, TypeVarTuple
+from typing import TypeVarTuple
 
-K = TypeVar("K")
-V = TypeVar("V")
 Arguments = TypeVarTuple("Arguments")
 _ENTRY_BYTES = 256
 
 
-class Cache(Generic[K, V]):
+class Cache[K, V]:
     """The most recently used values, up to `bytes_max`. The newest stays even if it is larger. Thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -51,7 +49,7 @@ class Cache(Generic[K, V]):
             self._bytes = 0
 
 
-def cached(bytes_max: int) -> Callable[[Callable[[*Arguments], V]], Callable[[*Arguments], V]]:
+def cached[V](bytes_max: int) -> Callable[[Callable[[*Arguments], V]], Callable[[*Arguments], V]]:
     """Like `functools.lru_cache`, with a limit in bytes, for a function with positional arguments."""
 
     def decorate(compute: Callable[[*Arguments], V]) -> Callable[[*Arguments], V]:

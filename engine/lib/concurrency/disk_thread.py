@@ -6,16 +6,13 @@ On a busy or frozen disk even these wait for the file system's journal, so they 
 
 from collections.abc import Callable
 from functools import partial
-from typing import ParamSpec, TypeVar
 
 import trio
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _LIMITER = trio.lowlevel.RunVar[trio.CapacityLimiter]("disk thread")
 
 
-async def on_disk(function: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
+async def on_disk[**P, T](function: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
     """Call a blocking function in the thread, and return its result.
 
     Two properties of a direct call remain. Calls run one at a time, in the order in which they were made. And a

@@ -6,7 +6,6 @@ Unexpected errors are logged. They end neither the reactor nor the engine.
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 import trio
@@ -15,7 +14,6 @@ from engine.lib.concurrency.backoff import Backoff
 from engine.lib.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.reactors")
-T = TypeVar("T")
 
 
 class KeyedTasks:
@@ -98,7 +96,7 @@ class KeyedTasks:
         return None
 
 
-async def retry_until_done(attempt: Callable[[], Awaitable[T]], log_prefix: str) -> T:
+async def retry_until_done[T](attempt: Callable[[], Awaitable[T]], log_prefix: str) -> T:
     """Repeat an idempotent operation until it raises no DriverError, with delays from 0.1 s to 30 s."""
     with Backoff() as backoff:
         while True:

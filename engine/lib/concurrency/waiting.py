@@ -1,13 +1,11 @@
 """Waiting for changes, for loops that compare a whole state instead of handling each event; and for other tasks."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Generic, TypeVar
 
 import trio
 
 from engine.lib.errors import DriverError, ungrouped
 
-T = TypeVar("T")
 BATCH_ITEMS = 40
 
 
@@ -25,7 +23,7 @@ class Notifier:
         self.next = trio.Event()
 
 
-class Yielding(Generic[T]):
+class Yielding[T]:
     """Iterates over many items, and lets other tasks run after each batch: `async for state in Yielding(states)`.
 
     It is not a generator, which would have to be closed after a `break`.

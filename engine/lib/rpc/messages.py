@@ -4,7 +4,7 @@ Owns the limit on the number of elements: the library has none, and two bytes of
 """
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -12,10 +12,6 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from engine.lib.clock import SECOND_NS
-
-M = TypeVar("M", bound=Message)
-S = TypeVar("S", bound=msgspec.Struct)
-V = TypeVar("V")
 
 ELEMENTS_MAX = 1_000_000
 """The elements of one message and its nested messages. The graph of a Dockerfile of 10,000 steps has about 400,000."""
@@ -43,7 +39,7 @@ def encode(message: Message) -> bytes:
     return message.SerializeToString(deterministic=True)
 
 
-def decode(body: bytes, kind: type[M], elements_max: int = ELEMENTS_MAX) -> M:
+def decode[M: Message](body: bytes, kind: type[M], elements_max: int = ELEMENTS_MAX) -> M:
     """Read a message, and drop its unknown fields.
 
     Raises:
@@ -60,7 +56,7 @@ def decode(body: bytes, kind: type[M], elements_max: int = ELEMENTS_MAX) -> M:
     return message
 
 
-def to_message(value: msgspec.Struct, kind: type[M]) -> M:
+def to_message[M: Message](value: msgspec.Struct, kind: type[M]) -> M:
     """Convert a value to the message with the same fields.
 
     Raises:
@@ -69,7 +65,7 @@ def to_message(value: msgspec.Struct, kind: type[M]) -> M:
     return kind(**msgspec.to_builtins(value, builtin_types=(bytes,)))
 
 
-def to_value(message: Message, kind: type[S], budget: Budget | None = None) -> S:
+def to_value[S: msgspec.Struct](message: Message, kind: type[S], budget: Budget | None = None) -> S:
     """Convert a message to the value with the same fields. Those that are absent get the value's defaults.
 
     Raises:
@@ -78,7 +74,7 @@ def to_value(message: Message, kind: type[S], budget: Budget | None = None) -> S
     return msgspec.convert(_fields(message, budget or Budget()), kind, builtin_types=(bytes,))
 
 
-def sorted_dict(entries: Mapping[str, V]) -> dict[str, V]:
+def sorted_dict[V](entries: Mapping[str, V]) -> dict[str, V]:
     """Copy a map field. The original has a random order, and creates the keys that are looked up in it."""
     return {key: entries[key] for key in sorted(entries)}
 

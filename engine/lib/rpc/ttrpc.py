@@ -12,7 +12,7 @@ import trio
 from google.protobuf.message import Message
 
 from engine.lib.errors import DriverError
-from engine.lib.rpc.messages import M, decode, encode
+from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto.ttrpc_pb2 import Request, Response, Status
 
 OUTGOING, INCOMING = 1, 2
@@ -26,7 +26,7 @@ _UNKNOWN = 2
 _BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, trio.TooSlowError)
 
 
-def read(body: bytes, kind: type[M]) -> M:
+def read[M: Message](body: bytes, kind: type[M]) -> M:
     """Decode a message. Raises DriverError."""
     try:
         return decode(body, kind, ELEMENTS_MAX)
@@ -106,7 +106,7 @@ class Connection:
                 waiting.close()
             await trio.aclose_forcefully(self._stream)
 
-    async def call(self, service: str, method: str, request: Message, kind: type[M]) -> M:
+    async def call[M: Message](self, service: str, method: str, request: Message, kind: type[M]) -> M:
         """Call a method, and return its response. Raises DriverError."""
         number = next(self._numbers)
         data = framed(OUTGOING, number, REQUEST, Request(service=service, method=method, payload=encode(request)))

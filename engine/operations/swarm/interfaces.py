@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
@@ -18,8 +18,6 @@ from engine.planning.swarm.membership import InitSwarm, JoinSwarm, Rotations, Si
 if TYPE_CHECKING:  # loaded only by a manager
     from engine.planning.swarm.assignment.items import Assigned
     from engine.projections.swarm.views import SwarmViews
-
-S = TypeVar("S")
 
 
 class SwarmManager(Protocol):
@@ -52,7 +50,7 @@ class SwarmManager(Protocol):
         """Like `refresh`, but keep trying while this manager has only just started and knows of no `exclusion`."""
         ...
 
-    async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...
+    async def until[S](self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...
 
     def read_logs(
         self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery

@@ -2,7 +2,7 @@
 
 import hmac
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,10 +20,8 @@ from engine.operations.swarm.access import SwarmAccess
 if TYPE_CHECKING:  # loaded only by a manager
     from engine.projections.swarm.views import Named, SwarmViews
 
-S = TypeVar("S", bound=FileState)
 
-
-class FileResource(msgspec.Struct, Generic[S], frozen=True):
+class FileResource[S: FileState](msgspec.Struct, frozen=True):
     """Describes either secrets or configs, so that the same operations can handle both kinds of swarm object."""
 
     kind: FileKind[S]
@@ -38,7 +36,7 @@ SECRETS = FileResource(secret.KIND, NameKind.SECRET, lambda views: views.secrets
 CONFIGS = FileResource(config.KIND, NameKind.CONFIG, lambda views: views.configs, _FILTERS, encrypted=False)
 
 
-class FileOperations(Generic[S]):
+class FileOperations[S: FileState]:
     """The secrets, or the configs, of a swarm. Methods raise Rejected and DriverError."""
 
     def __init__(self, resource: FileResource[S], swarm: SwarmAccess, clock: Clock, entropy: Entropy) -> None:

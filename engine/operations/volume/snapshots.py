@@ -21,7 +21,7 @@ from collections.abc import (
 )
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from itertools import dropwhile, permutations
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -78,7 +78,6 @@ logger = logging.getLogger("ishmael.snapshots")
 
 _ENDING = (SnapshotStatus.ABANDONED, SnapshotStatus.REMOVING)
 _Source = VolumeState | Folder | SnapshotState
-_Snapshot = TypeVar("_Snapshot", SnapshotState, CreateSnapshot)
 
 
 class SnapshotTerms(NamedTuple):
@@ -672,11 +671,11 @@ class SnapshotOperations:
             await self._store.pump.outcome(SNAPSHOT, reference, lambda state: state.status not in statuses)
 
 
-def _in_place(requests: Iterable[_Snapshot]) -> list[_Snapshot]:
+def _in_place[Snapshot: (SnapshotState, CreateSnapshot)](requests: Iterable[Snapshot]) -> list[Snapshot]:
     return [restore for restore in requests if restore.is_in_place]
 
 
-def _swapped(requests: Iterable[_Snapshot]) -> list[_Snapshot]:
+def _swapped[Snapshot: (SnapshotState, CreateSnapshot)](requests: Iterable[Snapshot]) -> list[Snapshot]:
     return [restore for restore in requests if not restore.is_in_place]
 
 

@@ -5,7 +5,7 @@ Objects are found as in Docker: by full id, then by name, then by id prefix.
 
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -28,11 +28,10 @@ from engine.projections.states import States
 from engine.projections.swarm.stopwatch import Stopwatch
 from engine.projections.swarm.tasks import TaskIndex
 
-S = TypeVar("S")
 SHORT_ID_MIN = 4
 
 
-class Named(States[S]):
+class Named[S](States[S]):
     """States of objects that have names."""
 
     def __init__(self, decider: Decider[S], state_type: type[S], name_of: Callable[[Any], str]) -> None:
@@ -173,5 +172,5 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
             raise refused("FailedPrecondition", f"{feature} {problem}")
 
 
-def _only(states: Iterable[S]) -> S | None:
+def _only[S](states: Iterable[S]) -> S | None:
     return next(iter(states), None)

@@ -19,7 +19,7 @@ receipts the other |
 import enum
 import math
 from collections.abc import Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import trio
@@ -348,8 +348,6 @@ SESSION_MESSAGE: msgspec.msgpack.Decoder[SessionMessage | ReportAck | Relayed | 
 )
 RAFT_MESSAGES: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 
-T = TypeVar("T")
-
 
 class Frames:
     """One connection. One task may send while another receives."""
@@ -369,7 +367,7 @@ class Frames:
         with _translated():
             await self._stream.send_all(len(data).to_bytes(HEADER_BYTES, "big") + data)
 
-    async def receive(self, decoder: msgspec.msgpack.Decoder[T]) -> T:
+    async def receive[T](self, decoder: msgspec.msgpack.Decoder[T]) -> T:
         """Return the next message. A cancelled call loses nothing.
 
         Raises:

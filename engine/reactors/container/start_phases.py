@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from typing import ParamSpec, TypeVar
 
 import trio
 
@@ -13,9 +12,6 @@ NETWORK = "network"
 SLOW_S = 0.25
 """Shorter phases are not recorded, so a normal start adds nothing to the log."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class PhaseTimer:
     """Adds up the time that one start spends in each phase."""
@@ -23,7 +19,7 @@ class PhaseTimer:
     def __init__(self) -> None:
         self._seconds: defaultdict[str, float] = defaultdict(float)
 
-    def timed(self, phase: str, step: Callable[P, Awaitable[T]]) -> Callable[P, Awaitable[T]]:
+    def timed[**P, T](self, phase: str, step: Callable[P, Awaitable[T]]) -> Callable[P, Awaitable[T]]:
         """Wrap the async function `step`, so that the duration of each call is added to the total for `phase`."""
 
         async def run(*args: P.args, **kwargs: P.kwargs) -> T:

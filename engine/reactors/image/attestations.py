@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 from msgspec.structs import replace
@@ -25,7 +25,6 @@ MANIFESTS_MAX, BLOBS_MAX, BYTES_MAX = 8, 128, 256 << 20
 """The limits of a pull: the manifests with attestations of one image, and the blobs and bytes in each of them."""
 PREDICATE_TYPE = "in-toto.io/predicate-type"
 STATEMENT_BYTES_MAX = 80 << 20
-T = TypeVar("T")
 
 
 class _Layer(msgspec.Struct, frozen=True, rename="camel"):
@@ -142,7 +141,7 @@ async def read_statements(
     return statements
 
 
-def _decode(body: bytes, kind: type[T]) -> T:
+def _decode[T](body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:  # an archive may bring any bytes

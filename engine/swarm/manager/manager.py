@@ -6,7 +6,6 @@ No component knows this module. Each gets the replica (the log and its views) an
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -45,7 +44,6 @@ from engine.swarm.manager.replica import Replica
 from engine.swarm.manager.settings import Settings
 from engine.swarm.manager.task_server import TaskServer
 
-S = TypeVar("S")
 STARTUP_S = 8.0
 """How long after its start a manager returns no unconfirmed state.
 
@@ -241,7 +239,7 @@ class Manager:
                 return False
         return True
 
-    async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
+    async def until[S](self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
         """See `Pump.until`."""
         return await self.log.application.pump.until(decider, key, predicate)
 

@@ -7,7 +7,7 @@ are reported as lost.
 import os
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -28,7 +28,6 @@ from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Key, Machine, Namespace, Process
 
-T = TypeVar("T")
 PREFIX = "failed to create task for container: OCI runtime create failed: "
 
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
@@ -83,7 +82,7 @@ class SimulatedRuntime:
                 Exit(container_id=container_id, run=run, exec_id=exec_id, exit_code=255, lost=True, finished_at_ns=now)
             )
 
-    async def _ask(self, verb: str, effect: Callable[[], T], *, may_lie: bool = False, may_fail: bool = True) -> T:
+    async def _ask[T](self, verb: str, effect: Callable[[], T], *, may_lie: bool = False, may_fail: bool = True) -> T:
         generation = self._machine.generation
 
         def once() -> T:

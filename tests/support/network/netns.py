@@ -15,7 +15,6 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -36,7 +35,6 @@ from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from tests.deadlines import DEADLINE_S
 
-T = TypeVar("T")
 HOST_ADDRESS, OUTSIDE_ADDRESS = "10.99.0.1", "10.99.0.2"
 _OPTIONS = NetworkingOptions(pool_size=2)
 HOST_ADDRESS6, OUTSIDE_ADDRESS6 = "fd99::1", "fd99::2"
@@ -107,7 +105,7 @@ class World:
         self.nursery = nursery
         self.containers: list[Container] = []
 
-    async def inside(self, netns_fd: int, function: Callable[[], T]) -> T:
+    async def inside[T](self, netns_fd: int, function: Callable[[], T]) -> T:
         """Call a function in a namespace; -1 is the host."""
         return await self.thread.call(function, netns_fd=netns_fd)
 

@@ -15,7 +15,7 @@ value is then shown as dockerd's.
 import itertools
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.engine import Daemon
 from tests.twin.differences import ABSENT, OBJECTS
@@ -42,7 +42,6 @@ from tests.twin.images.origins import Origins
 from tests.twin.images.registry import ADDRESS, Registry
 from tests.twin.twins import DivergedError, Twins
 
-T = TypeVar("T")
 SHARED_ID, UNLISTED, ONLY_FOREIGN = "shared id", "unlisted platform", "only foreign platforms"
 _WithName = Tag | Rescue | Build | Commit | Run | Save | Push | Remove
 _HISTORY_NUMBERS = itertools.count()
@@ -96,7 +95,7 @@ class Judge:
             self._do(Save(name))
             self._do(Push(name))
 
-    def _both(self, action: Callable[[ImageClient], T]) -> tuple[T, T]:
+    def _both[T](self, action: Callable[[ImageClient], T]) -> tuple[T, T]:
         return self._twins.both(lambda daemon: action(self._clients[daemon]))
 
     def _do(self, command: Command) -> None:

@@ -3,7 +3,7 @@
 Source: moby daemon/server/router/build/build_routes.go.
 """
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -29,7 +29,6 @@ from engine.reactors.retention import RetentionPolicy
 if TYPE_CHECKING:
     from engine.builder.facade import Builder
 
-T = TypeVar("T")
 _LIMITS = ("memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "cpusetcpus", "cpusetmems")
 _CACHE_FILTERS = frozenset("until unused-for id parent type description inuse shared private".split())
 _DEFAULT_NETWORKS = frozenset({"", "default", "bridge"})
@@ -210,7 +209,7 @@ def _host(entry: str) -> str:
     return f"{name}={address}"
 
 
-def _json(query: Query, name: str, kind: type[T], description: str) -> T:
+def _json[T](query: Query, name: str, kind: type[T], description: str) -> T:
     """Decode a JSON parameter; an empty value of its type if it is missing or null."""
     text = query.text(name)
     try:

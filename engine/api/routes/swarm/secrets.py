@@ -1,7 +1,5 @@
 """`/secrets/...` and `/configs/...`: create, list, inspect, update labels, remove."""
 
-from typing import TypeVar
-
 from quart import Blueprint, Response
 
 from engine.aggregates.kept import ObjectKind
@@ -20,8 +18,6 @@ from engine.version import format_api_version
 
 TEMPLATES_SINCE = (1, 37)
 
-S = TypeVar("S", bound=FileState)
-
 
 def blueprint(swarm: SwarmAccess, clock: Clock, entropy: Entropy) -> Blueprint:
     routes = Blueprint("secrets", __name__)
@@ -34,7 +30,7 @@ def blueprint(swarm: SwarmAccess, clock: Clock, entropy: Entropy) -> Blueprint:
     return routes
 
 
-def _routes(kind: str, files: FileOperations[S], swarm: SwarmAccess) -> Blueprint:
+def _routes[S: FileState](kind: str, files: FileOperations[S], swarm: SwarmAccess) -> Blueprint:
     routes = Blueprint(kind, __name__)
 
     @routes.get("")

@@ -1,7 +1,5 @@
 """`/swarm/...`: this node's swarm: init, join, leave, inspect, update, unlock."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 from quart import Blueprint, Response, after_this_request
 from quart.typing import ResponseTypes
@@ -20,8 +18,6 @@ from engine.planning.swarm.membership import Rotations
 
 STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
-
-EntryBody = TypeVar("EntryBody", serializers.InitBody, serializers.JoinBody)
 
 
 def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
@@ -116,7 +112,9 @@ def _flag(query: Query, name: str) -> bool:
     return False
 
 
-def _with_default_address(config: DaemonConfig, body: EntryBody) -> EntryBody:
+def _with_default_address[EntryBody: (serializers.InitBody, serializers.JoinBody)](
+    config: DaemonConfig, body: EntryBody
+) -> EntryBody:
     """Complete a request to enter a swarm. Raises Rejected if this engine cannot."""
     if config.rootless:
         raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine cannot be part of a swarm: its tunnels need root")

@@ -10,14 +10,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.files import closing_fd, is_directory
 
 READ_ONLY = kernel.MOUNT_ATTR_RDONLY
 NO_LINKS = kernel.MOUNT_ATTR_NOSYMFOLLOW
-_T = TypeVar("_T")
 
 
 class MountNamespace:
@@ -30,7 +28,7 @@ class MountNamespace:
         self._thread = thread
         self._descriptors = descriptors
 
-    def run(self, function: Callable[[], _T]) -> _T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Call a function inside the namespace."""
         return self._thread.submit(function).result()
 

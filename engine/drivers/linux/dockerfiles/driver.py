@@ -8,7 +8,6 @@ import contextlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from types import NoneType
-from typing import ParamSpec, TypeVar
 
 import msgspec
 import trio
@@ -28,8 +27,6 @@ from engine.drivers.linux.sandbox.policy import Policy, unprivileged_user
 from engine.formats.dockerfile.interface import Answerer, ExternalFrontend, Outcome, Request
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 
-P = ParamSpec("P")
-T = TypeVar("T")
 HEAP_BYTES = 512 << 20
 SHARED_MEMORY_BYTES = 1 << 30
 """The memory for all workers together. Beyond it, the kernel ends the largest one."""
@@ -72,7 +69,7 @@ class SandboxedDockerfiles:
         with _invalid_as_rejected():
             return await self._launcher.run(task(config, changes))
 
-    def _task(self, name: str, fields: Callable[P, object], result: type[T]) -> Task[P, T]:
+    def _task[**P, T](self, name: str, fields: Callable[P, object], result: type[T]) -> Task[P, T]:
         return Task(f"{_TASKS}:{name}", fields, result, self._policy, report_bytes_max=REPORT_BYTES_MAX)
 
     async def _receive(self, worker: Worker[None]) -> Message:

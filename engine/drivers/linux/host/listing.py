@@ -4,15 +4,12 @@ import errno
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _GONE = (errno.ENOENT, errno.ESRCH, errno.ENODEV, errno.ENOTDIR)
 """A file of a process that has ended gives ESRCH, and one of a removed device or cgroup ENODEV."""
 
 
-def read_each(directory: str | os.PathLike[str], read: Callable[[str], T]) -> list[T]:
+def read_each[T](directory: str | os.PathLike[str], read: Callable[[str], T]) -> list[T]:
     """Return what `read` returns for the path of each entry, in the order of their names.
 
     An entry that has vanished is left out. A directory that does not exist has no entries.
@@ -35,7 +32,7 @@ def paths(directory: str | os.PathLike[str]) -> list[str]:
     return read_each(directory, str)
 
 
-def read_processes(read: Callable[[int], T]) -> dict[int, T]:
+def read_processes[T](read: Callable[[int], T]) -> dict[int, T]:
     """Return what `read` returns for the pid of each process, in the order of the pids.
 
     A process that has ended, or that the caller may not look at, is left out.

@@ -12,7 +12,7 @@ import errno
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Hashable, Iterator
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -24,8 +24,6 @@ from engine.drivers.linux import libc, mountinfo
 from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.errors import DriverError, ErrorKind
 
-T = TypeVar("T")
-
 TIMEOUT_S = 30.0
 """Long enough for a disk to spin up, or for an automount."""
 _PROBE_S = 2.0
@@ -35,7 +33,7 @@ _REMOTE_TYPES = ("9p", "afs", "ceph", "cifs", "fuse", "fuseblk", "lustre", "nfs"
 _THREADS = trio.lowlevel.RunVar[WeakValueDictionary[Hashable, trio.CapacityLimiter]]("threads for paths")
 
 
-async def access(path: str, work: Callable[[], T]) -> T:
+async def access[T](path: str, work: Callable[[], T]) -> T:
     """Run a short blocking function that uses a path, in the thread of the mount that the path leads to.
 
     Raises:
@@ -58,7 +56,7 @@ async def resolve(path: str) -> ResolvedPath:
     return resolved
 
 
-async def _at_end_of(walk: _Walk, work: Callable[[], T]) -> T:
+async def _at_end_of[T](walk: _Walk, work: Callable[[], T]) -> T:
     with trio.move_on_after(TIMEOUT_S):
         while True:
             if result := await _in_thread(walk.mount, lambda: (work(),) if walk.advance() else None):
@@ -66,7 +64,7 @@ async def _at_end_of(walk: _Walk, work: Callable[[], T]) -> T:
     raise _no_answer(walk.path)
 
 
-async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
+async def run_apart[T](subject: str, work: Callable[[], T], timeout_s: float) -> T:
     """Run a blocking function that may take long. Only calls with the same subject wait for each other.
 
     Args:
@@ -267,7 +265,7 @@ class _Walk:
         return "/" if target.startswith("/") else self._resolved
 
 
-async def _in_thread(key: Hashable, work: Callable[[], T]) -> T:
+async def _in_thread[T](key: Hashable, work: Callable[[], T]) -> T:
     """Trio holds the limiter until the thread has ended, also after its caller has given up."""
     _THREADS.set(threads := _THREADS.get(WeakValueDictionary()))
     limiter = threads.setdefault(key, trio.CapacityLimiter(1))

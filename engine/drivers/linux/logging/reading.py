@@ -14,7 +14,6 @@ import os
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import TypeVar
 
 import trio
 
@@ -28,8 +27,6 @@ from engine.lib.clock import SECOND_NS, Clock
 from engine.lib.concurrency.quotas import FREE_BYTES, Charge
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.rfc3339 import fixed_time, fixed_time_of
-
-T = TypeVar("T")
 
 BATCH_BYTES = 1 << 18
 SMALL_BATCH_BYTES = 1 << 13
@@ -99,7 +96,7 @@ class History:
                 del self._sources[:index]
                 return
 
-    def batch(self, render: Callable[[list[LogEntry]], T], size: int) -> tuple[bool, T | None]:
+    def batch[T](self, render: Callable[[list[LogEntry]], T], size: int) -> tuple[bool, T | None]:
         """Return (whether more can be read now, the next batch formatted, or None if nothing in it matched)."""
         while self._sources:
             data = self._sources[0].read(size)
@@ -113,7 +110,7 @@ class History:
             self._format.begin()
         return self._advance(), None
 
-    def cached_batch(self, render: Callable[[list[LogEntry]], T]) -> T | None:
+    def cached_batch[T](self, render: Callable[[list[LogEntry]], T]) -> T | None:
         """Return the few lines that were appended to the newest file; None if that needs `batch`. Never blocks."""
         data = self._sources[0].read_cached(FREE_BYTES) if len(self._sources) == 1 else b""
         return render(self.filter.select(self._format.entries(data))) if data else None
@@ -151,7 +148,7 @@ class FileLogs:
     def plugin_decoder(self) -> Callable[[bytes], list[LogEntry]]:
         return LocalFormat().plugin_entries
 
-    async def read(
+    async def read[T](
         self,
         log: LogFile,
         query: LogQuery,
@@ -184,13 +181,13 @@ class FileLogs:
             if charge is not None:
                 charge.resize(0)
 
-    async def _past(self, history: History, render: Callable[[list[LogEntry]], T]) -> AsyncIterator[T]:
+    async def _past[T](self, history: History, render: Callable[[list[LogEntry]], T]) -> AsyncIterator[T]:
         await self._in_thread(history.open)
         yield render([])
         async for batch in self._available(history, render):
             yield batch
 
-    async def _follow(
+    async def _follow[T](
         self,
         history: History,
         query: LogQuery,
@@ -222,7 +219,7 @@ class FileLogs:
                 await watch.changed()
                 is_only_appended = not watch.take_renames()
 
-    async def _available(self, history: History, render: Callable[[list[LogEntry]], T]) -> AsyncIterator[T]:
+    async def _available[T](self, history: History, render: Callable[[list[LogEntry]], T]) -> AsyncIterator[T]:
         charge = history.charge
         more = True
         while more and not history.filter.done:
@@ -235,5 +232,5 @@ class FileLogs:
             yield render([])
             charge.resize(0)
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, limiter=self._limiter)

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -40,7 +40,6 @@ from engine.lib.errors import DriverError, ErrorKind
 if TYPE_CHECKING:
     from engine.drivers.linux.network.uplink import Uplink
 
-T = TypeVar("T")
 
 PING_GROUP_MAX = 2147483647
 POOL_SYSCTLS = {
@@ -298,7 +297,7 @@ def _keep_router_advertisements() -> None:
         listing.read_each("/proc/sys/net/ipv6/conf", keep)
 
 
-def _running(resource: T | None) -> T:
+def _running[T](resource: T | None) -> T:
     if resource is None:
         raise DriverError("network", "the network driver is not running", kind=ErrorKind.UNAVAILABLE)
     return resource

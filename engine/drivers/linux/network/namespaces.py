@@ -13,7 +13,7 @@ import queue
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 import outcome
@@ -27,14 +27,12 @@ from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.supervisor import remedies
 from engine.lib.files import closing_fd
 
-T = TypeVar("T")
-
 _LOOPBACK_INDEX = 1
 _REFILL_DELAY_S = 0.03
 _FIRST_FILL_DELAY_S = 0.25
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     """A call that waits for its thread, and then its result, which waits for the event loop."""
 
     __slots__ = ("done", "function", "netns_fd", "result", "token")
@@ -67,7 +65,7 @@ class NamespaceThread:
             self._thread.join()
             self._thread = None
 
-    async def call(self, function: Callable[[], T], *, netns_fd: int = -1) -> T:
+    async def call[T](self, function: Callable[[], T], *, netns_fd: int = -1) -> T:
         """Run `function` on the thread, in the given namespace.
 
         It cannot be cancelled once it is queued: a job takes milliseconds, and half a job would leave half an endpoint.
@@ -96,7 +94,7 @@ class NamespaceThread:
                     job.token.run_sync_soon(job.done.set)
 
     @staticmethod
-    def _enter_and_call(job: _Job[T], home: int) -> T:
+    def _enter_and_call[T](job: _Job[T], home: int) -> T:
         if job.netns_fd < 0:
             return job.function()
         with entered(job.netns_fd, home):

@@ -11,7 +11,6 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -28,7 +27,6 @@ from engine.lib.files import exists, has_entry
 from engine.lib.removal import remove_path
 
 logger = logging.getLogger("ishmael.runtime")
-T = TypeVar("T")
 _ACCESS_S_MIN = 60
 
 
@@ -110,7 +108,7 @@ class LinuxCheckpoints:
                 killed.set()
                 await descendants.kill(pid)
 
-    async def _in_thread(self, work: Callable[[], T], directory: str = "") -> T:
+    async def _in_thread[T](self, work: Callable[[], T], directory: str = "") -> T:
         """Run blocking work. If it touches a user's `directory`, that may be on a share that does not answer."""
         with trio.move_on_after(max(self._timeout_s, _ACCESS_S_MIN)), as_driver_error("checkpoint"):
             if directory:

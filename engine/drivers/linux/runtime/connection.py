@@ -28,12 +28,10 @@ from engine.drivers.linux.supervisor.protocol.messages import (
     LEAVE,
     LIST,
     SHUTDOWN,
-    Arguments,
     ErrorReply,
     HelloReply,
     NoArguments,
     Notification,
-    Reply,
     Verb,
 )
 from engine.lib.errors import DriverError, ErrorKind
@@ -396,7 +394,9 @@ class Connection:
             for pending in self._pending.values():
                 pending.done.set()
 
-    def notify(self, verb: Verb[Arguments, Reply], arguments: Arguments, fds: tuple[int, ...] = ()) -> None:
+    def notify[Arguments, Reply](
+        self, verb: Verb[Arguments, Reply], arguments: Arguments, fds: tuple[int, ...] = ()
+    ) -> None:
         """Like `request`, for optional work: does not wait, and ignores the reply."""
         self._sequence += 1
         memory = -1
@@ -422,7 +422,7 @@ class Connection:
             return False
         return True
 
-    async def request(
+    async def request[Arguments, Reply](
         self,
         verb: Verb[Arguments, Reply],
         arguments: Arguments,

@@ -54,7 +54,7 @@ from engine.drivers.linux.runtime.start_errors import (
 )
 from engine.drivers.linux.seccomp.compiler import Filter, filter_of
 from engine.drivers.linux.supervisor.protocol import messages
-from engine.drivers.linux.supervisor.protocol.messages import Arguments, Notification, Reply, Verb
+from engine.drivers.linux.supervisor.protocol.messages import Notification, Verb
 from engine.drivers.linux.supervisor.protocol.plans import CheckpointPlan, LogPlan
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
@@ -445,7 +445,7 @@ class LinuxRuntime:
             freezer = self.facts.mountpoint("freezer")
             await descendants.kill(pid, freezer and freezer + self.cgroup_of(container_id))
 
-    async def _request(
+    async def _request[Arguments, Reply](
         self,
         verb: Verb[Arguments, Reply],
         arguments: Arguments,

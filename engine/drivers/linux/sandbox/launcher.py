@@ -14,7 +14,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -47,9 +47,6 @@ STUCK_WORKERS_MAX = 4
 """A container with so many workers that have outlived SIGKILL gets no further one."""
 _ENVIRONMENT = {"LC_ALL": "C.UTF-8", "SQLITE_TMPDIR": SCRATCH}
 
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 OnProgress = Callable[[int], None]
 OnFound = Callable[[dict[str, Any]], None]
 
@@ -71,7 +68,7 @@ class LimitError(DriverError):
         return error
 
 
-class Task(msgspec.Struct, Generic[P, T_co], frozen=True):
+class Task[**P, T_co](msgspec.Struct, frozen=True):
     """A function that runs in the sandbox. Call it with its fields, and give the `Call` to a `Launcher`.
 
     The engine does not import the function. tests/architecture/test_tasks.py compares its signature with this one.
@@ -106,7 +103,7 @@ class Task(msgspec.Struct, Generic[P, T_co], frozen=True):
         return [name.partition(":")[0] for name in (self.function, self.enter, *self.imports) if name]
 
 
-class Call(msgspec.Struct, Generic[T_co], frozen=True):
+class Call[T_co](msgspec.Struct, frozen=True):
     """A task with its fields."""
 
     task: Task[..., T_co]
@@ -120,7 +117,7 @@ class _Error(msgspec.Struct, frozen=True):
     limit: Limit = ""
 
 
-class Worker(Generic[T]):
+class Worker[T]:
     """A task that runs. stdin and stdout are None unless PIPE was requested."""
 
     def __init__(
@@ -293,7 +290,7 @@ class Launcher:
         self._stuck: dict[trio.socket.SocketType, str] = {}
         """The container of each worker that has outlived SIGKILL, by its `exit_watch`."""
 
-    async def run(
+    async def run[T](
         self, call: Call[T], *, trees: Sequence[Bind] = (), stdin: int | None = None, container_id: str = ""
     ) -> T:
         """Run a task to its end and return its result. The arguments are those of `start`. Raises DriverError."""
@@ -301,7 +298,7 @@ class Launcher:
             return await worker.outcome()
 
     @contextlib.asynccontextmanager
-    async def start(
+    async def start[T](
         self,
         call: Call[T],
         *,
@@ -371,7 +368,7 @@ class Launcher:
             watch.close()
         return list(self._stuck.values())
 
-    async def _launch(
+    async def _launch[T](
         self,
         task: Task[..., T],
         request: Request,
@@ -411,7 +408,7 @@ class Launcher:
             await self._send(task, [worker_channel.fileno(), stdin, stdout, stderr, request_file.fileno(), *fds])
             return Worker(task, channel, reports, input_stream, output_stream)
 
-    async def _send(self, task: Task[..., T], fds: list[int]) -> None:
+    async def _send[T](self, task: Task[..., T], fds: list[int]) -> None:
         launch = Launch(
             modules=task.modules,
             memory_bytes=task.policy.memory_bytes,
@@ -453,7 +450,7 @@ class Launcher:
         return server
 
 
-def checked(value: object, kind: type[T]) -> T:
+def checked[T](value: object, kind: type[T]) -> T:
     """Convert what a worker has reported to a type. Raises SandboxError if it has another one."""
     try:
         return msgspec.convert(value, kind)

@@ -1,8 +1,6 @@
 """The fields of the tasks that verify signatures. Each signature is an `UnverifiedSignature` as JSON data."""
 
-from typing import Any, Generic, TypedDict, TypeVar
-
-Tree = TypeVar("Tree")
+from typing import Any, TypedDict
 
 
 class KeysFields(TypedDict):
@@ -12,7 +10,7 @@ class KeysFields(TypedDict):
     keys: list[dict[str, str]]
 
 
-class KeylessFields(TypedDict, Generic[Tree]):
+class KeylessFields[Tree](TypedDict):
     """`trusted_root_path` is the file's path on the host, for error messages."""
 
     signatures: list[dict[str, Any]]

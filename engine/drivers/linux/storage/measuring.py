@@ -1,18 +1,16 @@
 """Measures the sizes of directory trees in a worker: one task for many trees."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from engine.drivers.linux.sandbox.trees import Bind, Mounted
 from engine.drivers.linux.storage.tasks.fields import DiffFields
 from engine.drivers.linux.storage.workers import MEASURE_TREES, Workers
 
-Name = TypeVar("Name")
 _BATCH_MAX = 500
 """Each tree is a mount in the worker's root."""
 
 
-async def tree_sizes(
+async def tree_sizes[Name](
     workers: Workers,
     trees: Mapping[Name, str],
     left_out: Mapping[Name, Sequence[str]] | None = None,
@@ -29,12 +27,12 @@ async def tree_sizes(
     return await _measured(workers, binds, left_out or {}, allocated=allocated)
 
 
-async def changed_sizes(workers: Workers, trees: Mapping[Name, DiffFields[Mounted]]) -> dict[Name, int]:
+async def changed_sizes[Name](workers: Workers, trees: Mapping[Name, DiffFields[Mounted]]) -> dict[Name, int]:
     """Like `tree_sizes`, but only for changed files."""
     return await _measured(workers, trees, {})
 
 
-async def _measured(
+async def _measured[Name](
     workers: Workers,
     trees: Mapping[Name, Mounted | DiffFields[Mounted]],
     left_out: Mapping[Name, Sequence[str]],

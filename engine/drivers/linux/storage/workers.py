@@ -7,7 +7,6 @@ import contextlib
 import os
 from collections.abc import AsyncIterator, Callable
 from types import NoneType
-from typing import ParamSpec, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -42,8 +41,6 @@ _REHEARSE_TREES = replace(WRITE_TREES, syscalls=WRITE_TREES.syscalls | {"removex
 _EDIT_TREES = replace(WRITE_TREES, may_fork=True)
 _DELETE_IN_LAYERS = replace(DELETE_TREES, capabilities=DELETE_TREES.capabilities | Capability.SYS_ADMIN)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _PACKAGE = "engine.drivers.linux.storage.tasks"
 ENTER_CONTAINER = f"{_PACKAGE}.container_root:enter"
 _SPILLING = ("sqlite3",)
@@ -52,7 +49,7 @@ _CODECS = ("bz2", "isal.igzip", "lzma", "zstandard")
 _PATTERNS = ("engine.formats.llb.ignore",)
 
 
-def _task(
+def _task[**P, T](
     function: str, fields: Callable[P, object], result: type[T], policy: Policy, *imports: str, enter: str = ""
 ) -> Task[P, T]:
     return Task(f"{_PACKAGE}.{function}", fields, result, policy, imports, enter)
@@ -154,13 +151,13 @@ class Workers:
         """Whether any task is running."""
         return self._running > 0
 
-    async def run(self, call: Call[T], *, stdin: int | None = None, on_progress: OnProgress | None = None) -> T:
+    async def run[T](self, call: Call[T], *, stdin: int | None = None, on_progress: OnProgress | None = None) -> T:
         """Run one task and return its result. Raises DriverError."""
         async with self.start(call, stdin=stdin) as worker:
             return await worker.outcome(on_progress)
 
     @contextlib.asynccontextmanager
-    async def start(
+    async def start[T](
         self, call: Call[T], *, stdin: int | None = None, stdout: int | None = None, container_id: str = ""
     ) -> AsyncIterator[Worker[T]]:
         """Start one task, like `Launcher.start`."""
@@ -175,7 +172,7 @@ class Workers:
             self._running -= 1
 
     @contextlib.asynccontextmanager
-    async def _scratch(self, task: Task[..., T]) -> AsyncIterator[list[Bind]]:
+    async def _scratch[T](self, task: Task[..., T]) -> AsyncIterator[list[Bind]]:
         """Yield the directory for a task's temporary files; none if it needs none, or if the disk is full."""
         needs_scratch = set(_SPILLING) <= set(task.imports)
         directory = ""

@@ -10,7 +10,6 @@ import os
 import stat
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from google.protobuf.message import Message
@@ -24,7 +23,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.volume.plugged import opened_on_host
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.rpc.messages import M, sorted_dict
+from engine.lib.rpc.messages import sorted_dict
 from engine.lib.rpc.proto import csi_pb2 as pb
 
 CONTROLLER, NODE = "csicontroller", "csinode"
@@ -39,7 +38,6 @@ STAGE_UNSTAGE_VOLUME = 1
 """A capability of its node."""
 SINGLE_NODE_WRITER, SINGLE_NODE_READER_ONLY = 1, 2
 MULTI_NODE_READER_ONLY, MULTI_NODE_SINGLE_WRITER, MULTI_NODE_MULTI_WRITER = 3, 4, 5
-T = TypeVar("T")
 
 
 class CsiStorage:
@@ -175,7 +173,7 @@ class CsiStorage:
                 await _in_thread(_remove_directory, plugin, staging)
 
 
-async def _call(plugin: Plugin, method: str, request: Message, answer: type[M]) -> M:
+async def _call[M: Message](plugin: Plugin, method: str, request: Message, answer: type[M]) -> M:
     from engine.drivers.plugins import csi_client  # noqa: PLC0415 - HTTP/2 is needed only with CSI plugins
 
     return await csi_client.call(plugin.address, method, request, answer)
@@ -218,7 +216,7 @@ def _capability(volume: CsiVolume) -> pb.VolumeCapability:
     )
 
 
-async def _in_thread(work: Callable[[Plugin, str], T], plugin: Plugin, path: str) -> T:
+async def _in_thread[T](work: Callable[[Plugin, str], T], plugin: Plugin, path: str) -> T:
     # The paths may be on a server that does not answer.
     with as_driver_error("mount volume"):
         return await user_paths.run_apart(f"{plugin.name}:{path}", partial(work, plugin, path), user_paths.TIMEOUT_S)

@@ -1,7 +1,6 @@
 """What a node is assigned: items by key. A manager sends only the items that have changed."""
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -152,7 +151,6 @@ class PeersItem(_Item, frozen=True, kw_only=True):
 PEERS = "peers"
 RouteItem = NetworkItem | BackendsItem | PortsItem | PeersItem
 AnyItem = TaskItem | SpecItem | FileItem | VolumeItem | RouteItem
-ItemT = TypeVar("ItemT", bound=AnyItem)
 
 
 def spec_key(task: TaskState) -> str:
@@ -174,11 +172,11 @@ class Assigned:
     def swarm(self) -> PeersItem:
         return self.get(PeersItem, PEERS) or PeersItem()
 
-    def get(self, kind: type[ItemT], key: str) -> ItemT | None:
+    def get[ItemT: AnyItem](self, kind: type[ItemT], key: str) -> ItemT | None:
         item = self.items.get(key)
         return item if isinstance(item, kind) else None
 
-    def all(self, kind: type[ItemT]) -> dict[str, ItemT]:
+    def all[ItemT: AnyItem](self, kind: type[ItemT]) -> dict[str, ItemT]:
         return {key: item for key, item in self.items.items() if isinstance(item, kind)}
 
     def draining(self) -> set[TaskID]:

@@ -8,7 +8,6 @@ import functools
 import hashlib
 import itertools
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -32,7 +31,6 @@ from engine.planning.swarm.constraints import broken_constraint, is_eligible
 from engine.planning.swarm.specs import with_defaults
 from engine.projections.swarm.views import SwarmViews
 
-T = TypeVar("T")
 STEP_COMMANDS = 200
 """A loop of a planner stops when it has added this many commands. The next plan continues."""
 REPORTS_NS = 60 * SECOND_NS
@@ -162,7 +160,7 @@ class Draft:
         spec = self.service.spec
         return not spec.mode.is_global or is_eligible(self.views.nodes.get(slot), spec.placement)
 
-    def limited(self, items: Iterable[T]) -> Iterator[T]:
+    def limited[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield items, but stop once the caller's loop has added STEP_COMMANDS commands to the draft.
 
         That keeps a transaction small. A later plan handles the remaining items.

@@ -7,17 +7,14 @@ instead. The socket is attached before the process starts, so no output is misse
 import math
 import socket
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
 from engine.drivers.interfaces.runtime import Streams
 from engine.lib.errors import ungrouped
 
-T = TypeVar("T")
 
-
-async def run_attached(
+async def run_attached[T](
     streams: Streams,
     container_id: str,
     run: Callable[[], Awaitable[T]],

@@ -13,7 +13,6 @@ import json
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -86,7 +85,6 @@ from engine.lib.files import names_in
 from engine.lib.rpc.messages import decode, to_value
 from engine.lib.rpc.proto import llb_pb2
 
-T = TypeVar("T")
 _LAYER, _RECEIVED, _NAME = "layer.json", "received", "name"
 _RECEIVED_SIZE = "received-size"
 """A file beside the `diff` of a build context, with the size of its files in bytes."""
@@ -633,7 +631,7 @@ class LinuxBuildTrees:
     async def _overlay(self, tree: Tree) -> Overlay:
         return Overlay(await self.directories(tree))
 
-    async def _run(self, call: Call[T]) -> T:
+    async def _run[T](self, call: Call[T]) -> T:
         async with self._tasks:
             return await self._workers.run(call)
 

@@ -9,7 +9,6 @@ import fcntl
 import math
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import TypeVar
 
 import trio
 
@@ -26,8 +25,6 @@ from engine.drivers.linux.storage.workers import ARCHIVE_PATH, EXPORT_ROOT, EXTR
 from engine.lib.errors import DriverError, ErrorKind, most_relevant_error
 
 _CHUNK = 256 << 10
-
-T = TypeVar("T")
 
 
 class LinuxFiles:
@@ -115,7 +112,7 @@ class LinuxFiles:
                 stack.callback(os.close, fd)
                 fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
-    def _start(
+    def _start[T](
         self, root: FilesRoot, call: Call[T], *, stdin: int | None = None, stdout: int | None = None
     ) -> contextlib.AbstractAsyncContextManager[Worker[T]]:
         container_id = root.container_id if root.pid or root.running else ""

@@ -12,7 +12,7 @@ import hashlib
 import os
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -26,8 +26,6 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, h
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd, sync_path
-
-T = TypeVar("T")
 
 READ_BYTES_MAX = CONFIG_BYTES_MAX
 """The configuration of an image is the largest blob that is read at once."""
@@ -133,7 +131,7 @@ class LinuxBlobStore:
         if progress is not None:
             progress(writer.size, size or 0)
 
-    async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _in_thread[T](self, function: Callable[..., T], *arguments: Any) -> T:
         return await trio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
     async def partial(self, digest: Digest) -> int:

@@ -6,7 +6,6 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -18,10 +17,8 @@ from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError
 
-T = TypeVar("T")
 
-
-async def feed(
+async def feed[T](
     workers: Workers,
     call: Call[T],
     source: AsyncIterator[bytes],
@@ -58,7 +55,7 @@ async def save(directory: str, file: NewFile, chunks: AsyncIterator[bytes]) -> D
     return Digest(f"sha256:{digest.hexdigest()}")
 
 
-async def exchange(workers: Workers, call: Call[T], peer: Peer, progress: Progress | None = None) -> T:
+async def exchange[T](workers: Workers, call: Call[T], peer: Peer, progress: Progress | None = None) -> T:
     """Run a task whose stdin is a socket to a remote peer, and return its result. Raises the errors of both."""
     engine_end, worker_end = socket.socketpair()
     engine_end.setblocking(False)

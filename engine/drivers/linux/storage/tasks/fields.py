@@ -5,15 +5,12 @@ root, and a number.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 from engine.drivers.linux.supervisor.confinement.plans import IdMaps
 
-Tree = TypeVar("Tree")
-Fd = TypeVar("Fd")
 
-
-class RootFields(TypedDict, Generic[Tree, Fd]):
+class RootFields[Tree, Fd](TypedDict):
     """A container's tree, for `container_root.enter`.
 
     Attributes:
@@ -39,7 +36,7 @@ class RootFields(TypedDict, Generic[Tree, Fd]):
     writable: bool
 
 
-class FilesFields(RootFields[Tree, Fd]):
+class FilesFields[Tree, Fd](RootFields[Tree, Fd]):
     """The fields of `stat`, `archive` and `export`. `container` is its name for error messages."""
 
     container: str
@@ -47,7 +44,7 @@ class FilesFields(RootFields[Tree, Fd]):
     drops_privileges: bool
 
 
-class ExtractFields(FilesFields[Tree, Fd]):
+class ExtractFields[Tree, Fd](FilesFields[Tree, Fd]):
     """An archive to unpack in a container.
 
     Attributes:
@@ -60,7 +57,7 @@ class ExtractFields(FilesFields[Tree, Fd]):
     user: str
 
 
-class DiffFields(TypedDict, Generic[Tree]):
+class DiffFields[Tree](TypedDict):
     """A container's files, to compare with its image.
 
     Attributes:
@@ -74,7 +71,7 @@ class DiffFields(TypedDict, Generic[Tree]):
     is_full_tree: NotRequired[bool]
 
 
-class DiffArchiveFields(DiffFields[Tree]):
+class DiffArchiveFields[Tree](DiffFields[Tree]):
     """A diff to write into the empty file `destination`. File times later than `latest_s` are replaced by it."""
 
     destination: Tree
@@ -158,7 +155,7 @@ class Action(TypedDict, total=False):
     allow_missing: bool
 
 
-class EditFields(TypedDict, Generic[Tree]):
+class EditFields[Tree](TypedDict):
     """File actions for the tree `target`. `upper` is its upper directory, if it is an overlay."""
 
     target: Tree
@@ -167,13 +164,13 @@ class EditFields(TypedDict, Generic[Tree]):
     actions: list[Action]
 
 
-class TreeFields(TypedDict, Generic[Tree]):
+class TreeFields[Tree](TypedDict):
     """A tree to read."""
 
     tree: Tree
 
 
-class DirectoryFields(TypedDict, Generic[Tree]):
+class DirectoryFields[Tree](TypedDict):
     """A directory to work in."""
 
     directory: Tree
@@ -189,14 +186,14 @@ class SelectionFields(TypedDict):
     exclude: list[str]
 
 
-class DigestFields(TreeFields[Tree]):
+class DigestFields[Tree](TreeFields[Tree]):
     """With `use_cached_digests`, the digests that were stored with the files are trusted."""
 
     use_cached_digests: bool
     selections: list[SelectionFields]
 
 
-class ReadFields(TreeFields[Tree]):
+class ReadFields[Tree](TreeFields[Tree]):
     """A `length` of 0 reads each file to its end."""
 
     paths: list[str]
@@ -204,13 +201,13 @@ class ReadFields(TreeFields[Tree]):
     length: int
 
 
-class ReceiveTreeFields(DirectoryFields[Tree]):
+class ReceiveTreeFields[Tree](DirectoryFields[Tree]):
     """`directory` is empty. The contents of the paths in `preload` are returned."""
 
     preload: Sequence[str]
 
 
-class ReceiveFilesFields(ReceiveTreeFields[Tree]):
+class ReceiveFilesFields[Tree](ReceiveTreeFields[Tree]):
     """A transfer of a build context.
 
     Attributes:
@@ -244,7 +241,7 @@ class Transfer(TypedDict):
     contents: NotRequired[dict[str, str | None]]
 
 
-class ListEntriesFields(TreeFields[Tree]):
+class ListEntriesFields[Tree](TreeFields[Tree]):
     """With `inside`, list the entries of `path` that match `pattern` ("" for all) instead of `path` itself."""
 
     path: str
@@ -252,38 +249,38 @@ class ListEntriesFields(TreeFields[Tree]):
     pattern: str
 
 
-class ResolveFields(TreeFields[Tree]):
+class ResolveFields[Tree](TreeFields[Tree]):
     """`path` is in the tree, and need not exist."""
 
     path: str
 
 
-class AttestFields(TreeFields[Tree], DirectoryFields[Tree]):
+class AttestFields[Tree](TreeFields[Tree], DirectoryFields[Tree]):
     """Each statement is the text before and the text after its subjects, in base64. `directory` is empty."""
 
     statements: list[tuple[str, str]]
 
 
-class CommonFileFields(TypedDict, Generic[Tree]):
+class CommonFileFields[Tree](TypedDict):
     """The two trees to compare."""
 
     trees: tuple[Tree, Tree]
 
 
-class FindOpaqueFields(TypedDict, Generic[Tree]):
+class FindOpaqueFields[Tree](TypedDict):
     """The layer directories to search."""
 
     layers: list[Tree]
 
 
-class SubtractFields(DirectoryFields[Tree]):
+class SubtractFields[Tree](DirectoryFields[Tree]):
     """The changes from the layers `lower` to the tree `upper` are written into the empty `directory`."""
 
     lower: list[Tree]
     upper: Tree
 
 
-class StubFields(TypedDict, Generic[Tree]):
+class StubFields[Tree](TypedDict):
     """The mount points to remove from what a step wrote.
 
     Attributes:
@@ -299,7 +296,7 @@ class StubFields(TypedDict, Generic[Tree]):
     with_parents: bool
 
 
-class CheckoutFields(DirectoryFields[Tree], Generic[Tree, Fd]):
+class CheckoutFields[Tree, Fd](DirectoryFields[Tree]):
     """A `Repository` and a `Checkout` of drivers/interfaces/repositories.py.
 
     Attributes:
@@ -335,7 +332,7 @@ class CommitInfo(TypedDict):
     tag_text: str
 
 
-class UnpackFields(DirectoryFields[Tree]):
+class UnpackFields[Tree](DirectoryFields[Tree]):
     """A layer to unpack into the empty `directory`.
 
     Attributes:
@@ -366,20 +363,20 @@ class UnpackedLayer(TypedDict):
     diff_id: str
 
 
-class InheritFields(DirectoryFields[Tree]):
+class InheritFields[Tree](DirectoryFields[Tree]):
     """`directory` and `implied` are as `unpack_layer` has left them. `lowers` are topmost first."""
 
     implied: Tree
     lowers: list[Tree]
 
 
-class OutputFields(TypedDict, Generic[Tree]):
+class OutputFields[Tree](TypedDict):
     """An empty file to write."""
 
     file: Tree
 
 
-class CompressFields(OutputFields[Tree]):
+class CompressFields[Tree](OutputFields[Tree]):
     """`codec` is `gzip`, `zstd` or `uncompressed`. A `level` of None selects a fast one."""
 
     codec: str
@@ -392,7 +389,7 @@ class ReceivedArchive(TypedDict):
     members: Sequence[Mapping[str, Any]]
 
 
-class DiffArchivesFields(TypedDict, Generic[Tree]):
+class DiffArchivesFields[Tree](TypedDict):
     """Several diffs, which one worker writes in turn."""
 
     layers: list[DiffArchiveFields[Tree]]
@@ -423,7 +420,7 @@ class FileStat(TypedDict):
     link_target: str
 
 
-class UserFields(TypedDict, Generic[Tree]):
+class UserFields[Tree](TypedDict):
     """A `user[:group]` and additional groups, to resolve in the container's tree `root`."""
 
     root: Tree
@@ -431,7 +428,7 @@ class UserFields(TypedDict, Generic[Tree]):
     groups: Sequence[str]
 
 
-class RunningUserFields(UserFields[str], Generic[Fd]):
+class RunningUserFields[Fd](UserFields[str]):
     """The same for a running container, with those `RootFields` that are needed to enter it."""
 
     process: Fd
@@ -455,27 +452,27 @@ class FileOwner(NamedTuple):
     gid: int
 
 
-class CopyRootFields(TypedDict, Generic[Tree]):
+class CopyRootFields[Tree](TypedDict):
     """Complete trees to copy into the empty `target`. The first one takes precedence."""
 
     lowers: list[Tree]
     target: Tree
 
 
-class ImportTreeFields(TypedDict, Generic[Tree]):
+class ImportTreeFields[Tree](TypedDict):
     """A tree to copy over the existing `target`."""
 
     source: Tree
     target: Tree
 
 
-class CompleteLayerFields(ImportTreeFields[Tree], Generic[Tree]):
+class CompleteLayerFields[Tree](ImportTreeFields[Tree]):
     """A read-write layer, its copy, and the merged layers below it."""
 
     image: Tree
 
 
-class FolderFields(TypedDict, Generic[Tree]):
+class FolderFields[Tree](TypedDict):
     """What the snapshot of a folder needs besides its source and its target.
 
     Attributes:
@@ -495,7 +492,7 @@ class FolderFields(TypedDict, Generic[Tree]):
     has_mount_points: bool
 
 
-class SharingFields(TypedDict, Generic[Tree]):
+class SharingFields[Tree](TypedDict):
     """What a snapshot needs to share unchanged files with the previous and the next one.
 
     Attributes:
@@ -514,7 +511,7 @@ class DirectWriters(TypedDict):
     inodes: list[int]
 
 
-class CopyVolumesFields(TypedDict, Generic[Tree]):
+class CopyVolumesFields[Tree](TypedDict):
     """Copies of volumes, folders or snapshots.
 
     Attributes:
@@ -534,7 +531,7 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
     superblock_ids: dict[str, int]
 
 
-class RevertFields(TypedDict, Generic[Tree]):
+class RevertFields[Tree](TypedDict):
     """A snapshot with its list of versions, if any, and the present tree. `FolderFields` describes the others.
 
     With `is_file`, the present tree is a single file, and the snapshot is a directory with that file.
@@ -550,13 +547,13 @@ class RevertFields(TypedDict, Generic[Tree]):
     superblock_ids: dict[str, int]
 
 
-class ArchiveVolumesFields(TypedDict, Generic[Tree]):
+class ArchiveVolumesFields[Tree](TypedDict):
     """Directories, by their names in the archive."""
 
     trees: dict[str, Tree]
 
 
-class UnpackVolumeFields(TypedDict, Generic[Tree]):
+class UnpackVolumeFields[Tree](TypedDict):
     """An archive of snapshots.
 
     Attributes:
@@ -575,7 +572,7 @@ class UnpackedTrees(NamedTuple):
     demoted: list[str]
 
 
-class FillFields(TypedDict, Generic[Tree]):
+class FillFields[Tree](TypedDict):
     """Copy-ups from an image into volumes.
 
     Attributes:
@@ -588,14 +585,14 @@ class FillFields(TypedDict, Generic[Tree]):
     id_map: IdMaps | None
 
 
-class DiscardFillFields(TypedDict, Generic[Tree]):
+class DiscardFillFields[Tree](TypedDict):
     """The directory that was being filled, which may be missing, and the name of the staging directory in it."""
 
     volume: Tree
     staging: str
 
 
-class MeasureFields(TypedDict, Generic[Tree]):
+class MeasureFields[Tree](TypedDict):
     """A path stands for all files of a tree, and a diff for the changed ones.
 
     With `allocated`, the files under a path count with the blocks that they take, not with their lengths.
@@ -607,14 +604,14 @@ class MeasureFields(TypedDict, Generic[Tree]):
     allocated: bool
 
 
-class ProbeFields(TypedDict, Generic[Tree]):
+class ProbeFields[Tree](TypedDict):
     """An overlay that has the lower file `hidden`, and its upper directory."""
 
     merged: Tree
     upper: Tree
 
 
-class TrashFields(TypedDict, Generic[Tree]):
+class TrashFields[Tree](TypedDict):
     """The directory whose entries are deleted."""
 
     trash: Tree

@@ -11,12 +11,9 @@ The supervisor imports this module only under TYPE_CHECKING, because it does not
 """
 
 from dataclasses import dataclass
-from typing import Generic, Literal, NotRequired, TypedDict, TypeVar
+from typing import Literal, NotRequired, TypedDict
 
 from .plans import CheckpointPlan, ContainerPlan, ExecPlan, ExitRecord, ExternalRuntimePlan, GroupPlan, StreamPlan
-
-Arguments = TypeVar("Arguments")
-Reply = TypeVar("Reply")
 
 NoArguments = dict[str, object]
 
@@ -146,7 +143,7 @@ class OomRecord(TypedDict):
 
 
 @dataclass(frozen=True)
-class Verb(Generic[Arguments, Reply]):
+class Verb[Arguments, Reply]:
     """The name of a request, with the types of its arguments and its reply. server/server.py has the handlers."""
 
     name: str
