@@ -5,7 +5,7 @@ backups themselves are in a restic repository, which only the client knows. See 
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -63,6 +63,7 @@ class BackupCommand(Command, frozen=True, kw_only=True):
     project: str
 
     @property
+    @override
     def key(self) -> str:
         return self.project
 

@@ -8,7 +8,7 @@ that users can see what is lost. See docs/internals/design/undo.md.
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -127,6 +127,7 @@ class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         secrets = self.volume.secrets if self.volume else self.network.settings.secrets if self.network else None
         return secrets.owner if secrets else ""
 
+    @override
     def __str__(self) -> str:
         return f"{self.kind.value} {self.name}"
 
@@ -135,6 +136,7 @@ class KeptCommand(Command, frozen=True, kw_only=True):
     kept_id: KeptID
 
     @property
+    @override
     def key(self) -> str:
         return self.kept_id
 

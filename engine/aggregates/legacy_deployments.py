@@ -5,7 +5,7 @@ still read: which data snapshots were taken, which images were rolled back, and 
 a later version first starts, it converts them and ends the stream (operations/upgrade/legacy.py).
 """
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import msgspec
 from msgspec.structs import replace
@@ -39,6 +39,7 @@ class EndDeployments(Command, frozen=True, kw_only=True):
     scope: str
 
     @property
+    @override
     def key(self) -> str:
         return self.scope
 

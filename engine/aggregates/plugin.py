@@ -6,7 +6,7 @@ crash can only leave files or a process that the log does not know, and the next
 """
 
 import enum
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -43,6 +43,7 @@ class PluginCommand(Command, frozen=True, kw_only=True):
     plugin_id: str
 
     @property
+    @override
     def key(self) -> str:
         return self.plugin_id
 

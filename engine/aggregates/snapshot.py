@@ -17,7 +17,7 @@ If the user discards the current data, a restore saves nothing, and overwrites a
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -87,6 +87,7 @@ class SnapshotCommand(Command, frozen=True, kw_only=True):
     reference: str
 
     @property
+    @override
     def key(self) -> str:
         return self.reference
 

@@ -8,7 +8,7 @@ because it must outlive the project's containers and its history of upgrades, as
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -62,6 +62,7 @@ class TimerCommand(Command, frozen=True, kw_only=True):
     timer: str
 
     @property
+    @override
     def key(self) -> str:
         return self.timer
 

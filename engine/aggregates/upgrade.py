@@ -10,7 +10,7 @@ docs/internals/design/upgrades.md.
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -171,6 +171,7 @@ class UpgradeCommand(Command, frozen=True, kw_only=True):
     project: str
 
     @property
+    @override
     def key(self) -> str:
         return self.project
 

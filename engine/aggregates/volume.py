@@ -2,7 +2,7 @@
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ class VolumeCommand(Command, frozen=True, kw_only=True):
     name: VolumeName
 
     @property
+    @override
     def key(self) -> str:
         return self.name
 

@@ -6,7 +6,7 @@ Source: moby daemon/server/httputils/form.go, api/pkg/authconfig.
 import base64
 import binascii
 from collections.abc import Mapping, Sequence
-from typing import cast
+from typing import cast, override
 
 import msgspec
 from msgspec.structs import replace
@@ -200,6 +200,7 @@ class _AuthConfig(msgspec.Struct, frozen=True, kw_only=True):
     identitytoken: str | None = None
     registrytoken: str | None = None
 
+    @override
     def __repr__(self) -> str:
         return "AuthConfig(***)"
 

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from typing import override
 
 import trio
 
@@ -34,9 +35,11 @@ class StallReporter(trio.abc.Instrument):
         self._cpu_s = time.thread_time()
         trio.lowlevel.add_instrument(self)
 
+    @override
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         self._began_at = time.monotonic()
 
+    @override
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         now = time.monotonic()
         if now - self._sampled_at < _SAMPLE_S:

@@ -14,6 +14,7 @@ import errno
 import hmac
 import os
 from pathlib import Path
+from typing import override
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -52,6 +53,7 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
         """The private key for encrypted networks. It follows from the node's key, so each renewal replaces it."""
         return self.tunnel or hmac.digest(self.node, b"WireGuard", "sha256")
 
+    @override
     def __repr__(self) -> str:
         return "NodeKeys(***)"
 

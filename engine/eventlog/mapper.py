@@ -5,6 +5,7 @@ names, and msgpack that is decoded straight into the event's class.
 """
 
 from collections.abc import Iterable
+from typing import override
 
 from eventsourcing.domain import DomainEventProtocol
 from eventsourcing.persistence import JSONTranscoder, Mapper, Notification, StoredEvent
@@ -28,11 +29,13 @@ class EventMapper(Mapper[str]):
         super().__init__(JSONTranscoder())
         self.codec = codec
 
+    @override
     def to_stored_event(self, domain_event: DomainEventProtocol[str]) -> StoredEvent:
         assert isinstance(domain_event, Recorded)
         topic, state = self.codec.encode(domain_event.time_ns, domain_event.cause, domain_event.event)
         return StoredEvent(domain_event.stream, domain_event.version, topic, state)
 
+    @override
     def to_domain_event(self, stored_event: StoredEvent) -> Recorded:
         """Decode a stored event or a notification.
 

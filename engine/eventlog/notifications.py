@@ -9,6 +9,7 @@ import sqlite3
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import override
 from urllib.parse import quote
 
 from eventsourcing.persistence import Notification, PersistenceError
@@ -58,6 +59,7 @@ class ArchiveAwareRecorder(SQLiteApplicationRecorder):
         super().__init__(datastore)
         self.archive = archive
 
+    @override
     def select_notifications(
         self,
         start: int | None,
@@ -125,6 +127,7 @@ class ReadOnlyRecorder(ArchiveAwareRecorder):
     def close(self) -> None:
         self.datastore.close()
 
+    @override
     def _archive_floor(self) -> int:
         self.load_manifest()
         return self.archive.floor

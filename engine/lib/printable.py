@@ -9,7 +9,7 @@ import datetime
 import json
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, override
 
 from engine.lib.gocompat import regexp
 
@@ -72,11 +72,13 @@ def is_secret(key: str) -> bool:
 class LineFormatter(logging.Formatter):
     """One line per record, as dockerd's: a message cannot end its quotes or its line. Tracebacks follow, indented."""
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the name is the standard library's
+    @override
+    def formatMessage(self, record: logging.LogRecord) -> str:
         message = printable(without_url_secrets(record.message)).replace('"', '\\"')
         return f'time="{_time(record)}" level={record.levelname.lower()} msg="{message}" logger={record.name}'
 
-    def formatException(self, exc_info: Any) -> str:  # noqa: N802 - the name is the standard library's
+    @override
+    def formatException(self, exc_info: Any) -> str:
         text = without_url_secrets(super().formatException(exc_info))
         return "\n".join(f"  {printable(line)}" for line in text.split("\n"))
 
@@ -84,6 +86,7 @@ class LineFormatter(logging.Formatter):
 class JsonFormatter(logging.Formatter):
     """One JSON object per record, with dockerd's names."""
 
+    @override
     def format(self, record: logging.LogRecord) -> str:
         message = without_url_secrets(record.getMessage())
         entry = {"level": record.levelname.lower(), "logger": record.name, "msg": message}

@@ -5,6 +5,7 @@ legacy link gives the linked container an additional name, `web/db`.
 """
 
 from collections.abc import Sequence
+from typing import override
 
 from engine.aggregates.container.decide import DECIDER
 from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
@@ -36,6 +37,7 @@ class Containers(States[ContainerState]):
         self.layers: Uses[ChainID] = Uses()
         self.networks: Uses[str] = Uses()
 
+    @override
     def reset(self) -> None:
         super().reset()
         self._ids.clear()
@@ -45,6 +47,7 @@ class Containers(States[ContainerState]):
         self.layers.clear()
         self.networks.clear()
 
+    @override
     def changed(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         self._index_name(key, before, after)
         if before is None or after is None or _content_of(before) != _content_of(after):

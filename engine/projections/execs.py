@@ -1,5 +1,7 @@
 """Execs that `exec inspect` can still find, by id and by container."""
 
+from typing import override
+
 from engine.aggregates.container.exec import DECIDER, ExecState
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States
@@ -12,10 +14,12 @@ class Execs(States[ExecState]):
         super().__init__(DECIDER, ExecState)
         self._by_container: dict[str, dict[str, None]] = {}
 
+    @override
     def reset(self) -> None:
         super().reset()
         self._by_container.clear()
 
+    @override
     def changed(self, key: str, before: ExecState | None, after: ExecState | None) -> None:
         if before is None and after is not None:
             self._by_container.setdefault(after.container_id, {})[key] = None

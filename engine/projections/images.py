@@ -6,7 +6,7 @@
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import cache, reduce
-from typing import Any
+from typing import Any, override
 
 import msgspec
 from msgspec.structs import replace
@@ -106,9 +106,11 @@ class _Part[S](States[S]):
         super().__init__(decider, state_type)
         self._report = report
 
+    @override
     def changed(self, key: str, before: S | None, after: S | None) -> None:
         self._report(key, before, after)
 
+    @override
     def reset(self) -> None:
         for key, state in self._states.items():
             self.changed(key, state, None)

@@ -1,5 +1,7 @@
 """The removed objects that `docker undo` knows, oldest first."""
 
+from typing import override
+
 from engine.aggregates.kept import DECIDER, KeptState, KeptStatus, fixed_networks
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.compose import scope_of
@@ -29,9 +31,11 @@ class KeptObjects(States[KeptState]):
         self.blobs: Uses[Digest] = Uses()
 
     @property
+    @override
     def name(self) -> str:
         return "kept_objects"
 
+    @override
     def reset(self) -> None:
         super().reset()
         self._containers.clear()
@@ -40,6 +44,7 @@ class KeptObjects(States[KeptState]):
         self.layers.clear()
         self.blobs.clear()
 
+    @override
     def changed(self, key: str, before: KeptState | None, after: KeptState | None) -> None:
         old, new = (state.held_image if state else None for state in (before, after))
         self.layers.move(old.chain if old else (), new.chain if new else ())

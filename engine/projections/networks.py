@@ -1,5 +1,7 @@
 """Networks for `network ls` and `network inspect`. Lookup: full id, then name, then unique prefix."""
 
+from typing import override
+
 from engine.aggregates.network.network import DECIDER, NetworkState, NetworkStatus
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States
@@ -11,6 +13,7 @@ class Networks(States[NetworkState]):
     def __init__(self) -> None:
         super().__init__(DECIDER, NetworkState)
 
+    @override
     def changed(self, key: str, before: NetworkState | None, after: NetworkState | None) -> None:
         """Only the set of networks changes the revision, not their endpoints. A failed one leaves that set."""
         if before is None or after is None or after.status is NetworkStatus.FAILED:

@@ -1,6 +1,7 @@
 """Snapshots of volumes, for `docker snapshot`."""
 
 from collections.abc import Collection
+from typing import override
 
 from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot
 from engine.aggregates.values.volume.folders import Data, overlap
@@ -15,10 +16,12 @@ class Snapshots(States[SnapshotState]):
         super().__init__(DECIDER, SnapshotState)
         self._holding: dict[str, SnapshotState] = {}
 
+    @override
     def reset(self) -> None:
         super().reset()
         self._holding.clear()
 
+    @override
     def changed(self, key: str, before: SnapshotState | None, after: SnapshotState | None) -> None:
         if after is not None and after.held is not None:
             self._holding[key] = after

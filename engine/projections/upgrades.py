@@ -1,5 +1,7 @@
 """The upgrades of Compose projects."""
 
+from typing import override
+
 from engine.aggregates.upgrade import DECIDER, UpgradeState
 from engine.projections.states import States
 
@@ -15,10 +17,12 @@ class Upgrades(States[UpgradeState]):
         super().__init__(DECIDER, UpgradeState)
         self.locked: dict[str, UpgradeState] = {}
 
+    @override
     def reset(self) -> None:
         super().reset()
         self.locked.clear()
 
+    @override
     def changed(self, key: str, before: UpgradeState | None, after: UpgradeState | None) -> None:
         self.revision += 1
         if after is not None and after.is_locked:

@@ -13,7 +13,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 import msgspec
 import trio
@@ -74,6 +74,7 @@ class OutcomeUnknownError(DriverError):
         message = "the swarm lost its leader during this request: the request may or may not have been applied"
         super().__init__("change the swarm", message, kind=ErrorKind.UNAVAILABLE)
 
+    @override
     def again(self) -> OutcomeUnknownError:
         return OutcomeUnknownError()
 

@@ -14,6 +14,7 @@ import contextlib
 import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from typing import override
 
 import msgspec
 
@@ -83,12 +84,14 @@ class ClusterRecorder(LogRecorder):
     tail: _End
     """The end of the appended entries."""
 
+    @override
     def construct_create_table_statements(self) -> list[str]:
         statements = (_CREATE_ENTRIES, _CREATE_CHANGES, _CREATE_STATE, _CREATE_SNAPSHOT)
         return [*super().construct_create_table_statements(), *statements]
 
     # -- opening -------------------------------------------------------------------------------------------------------
 
+    @override
     def _load_head(self) -> None:
         super()._load_head()
         self.hard_state = self._load_state()
@@ -230,6 +233,7 @@ class ClusterRecorder(LogRecorder):
         self._applied = self._unapplied.pop(entry)
         self.position, self.chain_hash = self._applied.position, self._applied.chain_hash
 
+    @override
     def confirm(self, position: int) -> None:
         """Write the commit index. Otherwise the next start could find projections ahead of the log."""
         applied = self._applied
@@ -256,6 +260,7 @@ class ClusterRecorder(LogRecorder):
         self.snapshot = snapshot
         return snapshot
 
+    @override
     def delete_archived_rows(self) -> bool:
         """Also deletes the entries before the snapshot, which the core must have forgotten."""
         if super().delete_archived_rows():

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 from rich import markup
 from rich.cells import cell_len, set_cell_size
@@ -45,6 +45,7 @@ def escape(text: str) -> str:
 
 
 class _Console(Console):
+    @override
     def on_broken_pipe(self) -> None:
         """`replay log | head` is not an error, but rich would exit with 1."""
         raise BrokenPipeError

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 from urllib.parse import parse_qsl, quote, urlsplit
 
 import msgspec
@@ -181,13 +181,16 @@ class PageServer(ThreadingHTTPServer):
         if tls:  # the handshake takes place in the client's thread
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
 
+    @override
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Return whether to accept a new connection. It is refused if `CLIENTS_MAX` authenticated ones are open."""
         return self.connections.admit(request, client_address[0])
 
+    @override
     def service_actions(self) -> None:
         self.connections.end_overdue()
 
+    @override
     def shutdown_request(self, request: Any) -> None:
         self.connections.release(request)
         super().shutdown_request(request)
@@ -200,9 +203,11 @@ class _LimitedInput(io.RawIOBase):
         self._connection = connection
         self._bytes_left = HEAD_BYTES_MAX
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: Any) -> int:
         if self._bytes_left <= 0:
             raise ConnectionAbortedError("the request is too long")
@@ -220,11 +225,13 @@ class _Handler(BaseHTTPRequestHandler):
     server: PageServer
     timeout = CLIENT_S
 
+    @override
     def setup(self) -> None:
         super().setup()
         self.rfile.close()
         self.rfile = io.BufferedReader(_LimitedInput(self.connection))
 
+    @override
     def handle(self) -> None:
         with contextlib.suppress(OSError):  # the client has gone, or speaks no TLS
             super().handle()
@@ -293,5 +300,6 @@ class _Handler(BaseHTTPRequestHandler):
                 return 200, JSON, msgspec.json.encode(monitor.containers)
         raise HttpStatusError(404, "page not found")
 
+    @override
     def log_message(self, format: str, *args: object) -> None:
         """Do not log requests: they have the password."""

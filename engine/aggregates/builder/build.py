@@ -7,7 +7,7 @@ the recorded options omit their values. Short values can still appear in the nam
 
 import enum
 from collections.abc import Iterable, Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -102,6 +102,7 @@ class BuildCommand(Command, frozen=True, kw_only=True):
     at: int
 
     @property
+    @override
     def key(self) -> str:
         return self.build_id
 

@@ -4,7 +4,7 @@ This stream records only removals. Projections compute which results and history
 the builds and from this stream (engine/projections/steps.py, builds.py).
 """
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -26,6 +26,7 @@ class DiscardResults(Command, frozen=True, kw_only=True):
     parts: tuple[str, ...]
 
     @property
+    @override
     def key(self) -> str:
         return CACHE
 
@@ -37,6 +38,7 @@ class ForgetBuilds(Command, frozen=True, kw_only=True):
     references: tuple[str, ...]
 
     @property
+    @override
     def key(self) -> str:
         return CACHE
 

@@ -5,7 +5,7 @@ observations. Every command names the container; times are UTC ns.
 """
 
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import ClassVar, override
 
 from engine.aggregates.container.events import ContainerCreated, EarlierRuns
 from engine.aggregates.decider import Command
@@ -33,6 +33,7 @@ class ContainerCommand(Command, frozen=True, kw_only=True):
     container_id: ContainerID
 
     @property
+    @override
     def key(self) -> str:
         return self.container_id
 

@@ -5,7 +5,7 @@ arguments often contain passwords.
 """
 
 import enum
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ class ExecCommand(Command, frozen=True, kw_only=True):
     exec_id: ExecID
 
     @property
+    @override
     def key(self) -> str:
         return self.exec_id
 

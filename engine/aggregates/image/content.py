@@ -5,7 +5,7 @@ running or interrupted transfers need. Content that is deleted together with an 
 """
 
 from collections.abc import Iterable
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -26,6 +26,7 @@ class DiscardContent(Command, frozen=True, kw_only=True):
     layers: tuple[ChainID, ...] = ()
 
     @property
+    @override
     def key(self) -> str:
         return STORE
 

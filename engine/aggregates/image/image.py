@@ -10,7 +10,7 @@ image's history, except for those of versions up to 0.5 (legacy.py).
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -66,6 +66,7 @@ class ImageCommand(Command, frozen=True, kw_only=True):
     image_id: ImageID
 
     @property
+    @override
     def key(self) -> str:
         return self.image_id
 

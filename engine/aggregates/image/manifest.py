@@ -4,7 +4,7 @@ A manifest or index is recorded with the blobs or manifests that it lists. It st
 is deleted, or until a prune finds that no image name refers to it.
 """
 
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 
@@ -19,6 +19,7 @@ class RecordManifest(Command, frozen=True, kw_only=True):
     manifest: StoredManifest
 
     @property
+    @override
     def key(self) -> str:
         return self.manifest.descriptor.digest
 
@@ -29,6 +30,7 @@ class RecordIndex(Command, frozen=True, kw_only=True):
     index: StoredIndex
 
     @property
+    @override
     def key(self) -> str:
         return self.index.descriptor.digest
 
@@ -39,6 +41,7 @@ class ForgetManifest(Command, frozen=True, kw_only=True):
     digest: Digest
 
     @property
+    @override
     def key(self) -> str:
         return self.digest
 

@@ -5,7 +5,7 @@ too. That stream remembers the image's manifest or index while the image has no 
 transactions that change names.
 """
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -17,6 +17,7 @@ class ImageNameCommand(Command, frozen=True, kw_only=True):
     name: str
 
     @property
+    @override
     def key(self) -> str:
         return self.name
 

@@ -6,7 +6,7 @@ continue with that content. Then the lease is released, and content that nothing
 """
 
 import enum
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ class TransferCommand(Command, frozen=True, kw_only=True):
     transfer_id: str
 
     @property
+    @override
     def key(self) -> str:
         return self.transfer_id
 

@@ -8,7 +8,7 @@ pools and addresses are recorded in the swarm's log.
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ class GrantCommand(Command, frozen=True, kw_only=True):
     grant: Grant
 
     @property
+    @override
     def key(self) -> str:
         return self.network_id
 

@@ -5,7 +5,7 @@ Addresses are chosen by pure functions (network/subnet.py).
 
 import enum
 from collections.abc import Iterable, Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -36,6 +36,7 @@ class NetworkCommand(Command, frozen=True, kw_only=True):
     network_id: NetworkID
 
     @property
+    @override
     def key(self) -> str:
         return self.network_id
 

@@ -8,7 +8,7 @@ host listens on a port: the network driver finds out when it binds.
 import ipaddress
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ class PortCommand(Command, frozen=True, kw_only=True):
     container_id: ContainerID
 
     @property
+    @override
     def key(self) -> str:
         return STREAM_KEY
 

@@ -4,7 +4,7 @@ It has no final event: when the last manager leaves, the log is deleted. Its str
 "cluster", as in swarmkit.
 """
 
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ class ClusterCommand(Command, frozen=True, kw_only=True):
     cluster_id: SwarmID
 
     @property
+    @override
     def key(self) -> str:
         return self.cluster_id
 

@@ -6,7 +6,7 @@ forwarded to clients of `/events`.
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -59,6 +59,7 @@ class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
 
 class MembershipCommand(Command, frozen=True, kw_only=True):
     @property
+    @override
     def key(self) -> str:
         return SELF
 

@@ -7,7 +7,7 @@ and the commands that managers send to each other, call an attachment a "guest".
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -43,6 +43,7 @@ class SwarmNetworkCommand(Command, frozen=True, kw_only=True):
     network_id: NetworkID
 
     @property
+    @override
     def key(self) -> str:
         return self.network_id
 

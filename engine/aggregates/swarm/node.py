@@ -5,7 +5,7 @@ stay concerns all nodes. Both change in one transaction.
 """
 
 import enum
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -34,6 +34,7 @@ class NodeCommand(Command, frozen=True, kw_only=True):
     node_id: NodeID
 
     @property
+    @override
     def key(self) -> str:
         return self.node_id
 

@@ -7,7 +7,7 @@ no task is created twice.
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -51,6 +51,7 @@ class ServiceCommand(Command, frozen=True, kw_only=True):
     service_id: ServiceID
 
     @property
+    @override
     def key(self) -> str:
         return self.service_id
 

@@ -11,7 +11,7 @@ For the tasks of jobs, and tasks with a cluster volume, the shutdown is final at
 import enum
 import hashlib
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -135,6 +135,7 @@ class TaskCommand(Command, frozen=True, kw_only=True):
     at: int
 
     @property
+    @override
     def key(self) -> str:
         return self.task_id
 

@@ -6,7 +6,7 @@ types, stored names, and the type of the value. Source of the messages: swarmkit
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ class FileCommand(Command, frozen=True, kw_only=True):
     at: int
 
     @property
+    @override
     def key(self) -> str:
         return self.id
 

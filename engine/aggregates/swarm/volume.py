@@ -6,7 +6,7 @@ tells the engine which plugin call to make next. See docs/internals/design/clust
 
 import enum
 from collections.abc import Callable, Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -58,6 +58,7 @@ class ClusterVolumeCommand(Command, frozen=True, kw_only=True):
     at: int
 
     @property
+    @override
     def key(self) -> str:
         return self.volume_id
 

@@ -11,7 +11,7 @@ Such a problem is called a condition. All these events are in one stream, `condi
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ class ReportConditions(Command, frozen=True, kw_only=True):
     conditions: tuple[Condition, ...]
 
     @property
+    @override
     def key(self) -> str:
         return HOST
 

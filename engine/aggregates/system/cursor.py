@@ -1,6 +1,6 @@
 """Named cursors: the position up to which a client has read `/events`, stored for it by the engine."""
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -17,6 +17,7 @@ class CursorCommand(Command, frozen=True, kw_only=True):
     name: str
 
     @property
+    @override
     def key(self) -> str:
         return self.name
 

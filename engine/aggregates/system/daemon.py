@@ -5,7 +5,7 @@ result.
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ class DaemonCommand(Command, frozen=True, kw_only=True):
     engine_id: str
 
     @property
+    @override
     def key(self) -> str:
         return self.engine_id
 

@@ -5,7 +5,7 @@ One stream, `disk:host`. Removed images, build results and files kept for undo a
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -40,6 +40,7 @@ class FreeingStep(enum.Enum):
 
 class DiskCommand(Command, frozen=True, kw_only=True):
     @property
+    @override
     def key(self) -> str:
         return HOST
 

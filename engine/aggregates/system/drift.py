@@ -5,7 +5,7 @@ alone appends no event.
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ HOST = "host"
 
 class DriftCommand(Command, frozen=True, kw_only=True):
     @property
+    @override
     def key(self) -> str:
         return HOST
 

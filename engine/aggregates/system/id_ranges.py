@@ -6,7 +6,7 @@ the range, so it can get another one whenever it does not run (docs/reference/id
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 
@@ -22,6 +22,7 @@ class IdRangeCommand(Command, frozen=True, kw_only=True):
     container_id: ContainerID
 
     @property
+    @override
     def key(self) -> str:
         return STREAM_KEY
 

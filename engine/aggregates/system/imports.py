@@ -5,7 +5,7 @@ database would start without its data.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, override
 
 import msgspec
 
@@ -25,6 +25,7 @@ class ObjectRef(NamedTuple):
     kind: ObjectKind
     name: str
 
+    @override
     def __str__(self) -> str:
         return f"{self.kind.value} {self.name}"
 
@@ -68,6 +69,7 @@ class ReportImport(Command, frozen=True, kw_only=True):
     resets: bool = False
 
     @property
+    @override
     def key(self) -> str:
         return HOST
 

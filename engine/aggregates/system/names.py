@@ -5,7 +5,7 @@ tags of images were reserved here up to version 0.5, and are now only released.
 """
 
 import enum
-from typing import ClassVar, assert_never
+from typing import ClassVar, assert_never, override
 
 import msgspec
 
@@ -35,6 +35,7 @@ class NameCommand(Command, frozen=True, kw_only=True):
     name: str
 
     @property
+    @override
     def key(self) -> str:
         return name_key(self.kind, self.name)
 

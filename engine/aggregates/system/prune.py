@@ -3,7 +3,7 @@
 The removal of each object has its own event.
 """
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -17,6 +17,7 @@ class ReportPruned(Command, frozen=True, kw_only=True):
     reclaimed_bytes: int
 
     @property
+    @override
     def key(self) -> str:
         return self.kind
 

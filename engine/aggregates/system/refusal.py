@@ -3,7 +3,7 @@
 A refusal changes no other state.
 """
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -40,6 +40,7 @@ class ReportRefusal(Command, frozen=True, kw_only=True):
     unrecorded: int = 0
 
     @property
+    @override
     def key(self) -> str:
         return self.refusal_id
 

@@ -8,7 +8,7 @@ from the archive without an event.
 """
 
 import enum
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -48,6 +48,7 @@ class RecordSegment(Command, frozen=True, kw_only=True):
     manifest: str
 
     @property
+    @override
     def key(self) -> str:
         return str(self.first)
 

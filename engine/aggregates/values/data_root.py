@@ -2,6 +2,7 @@
 
 import enum
 from pathlib import PurePosixPath
+from typing import override
 
 import msgspec
 
@@ -33,6 +34,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     link_disk: str = ""
 
+    @override
     def __str__(self) -> str:
         return f"a link to the file system at {self.link_disk}" if self.link_disk else "a mount"
 

@@ -6,7 +6,7 @@ Owns what applies to every request. The routes are blueprints (engine/api/routes
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, cast, override
 from urllib.parse import urlsplit
 
 import trio
@@ -47,6 +47,7 @@ class Restriction(Protocol):
 class RequestTasks(TrioASGIHTTPConnection):
     """One request. Its nursery ends with the response, or when a client that it needs disconnects."""
 
+    @override
     async def __call__(self, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         request = cast(EngineRequest, self._create_request_from_scope(send))
         request.body.charge = request.new_charge()
@@ -65,6 +66,7 @@ class RequestTasks(TrioASGIHTTPConnection):
                 request.body.set_complete()
             await self.handle_request(nursery, request, send)
 
+    @override
     async def handle_messages(  # type: ignore[override]  # quart-trio adds the nursery in front
         self, nursery: trio.Nursery, request: EngineRequest, receive: ASGIReceiveCallable
     ) -> None:
@@ -114,6 +116,7 @@ class EngineApp(QuartTrio):
         self.after_request(_with_warnings)
         self.register_error_handler(Exception, errors.render)
 
+    @override
     async def full_dispatch_request(self, ctx: AppContext) -> ResponseTypes:
         state = current_request().state
         restriction = cast("Restriction | None", state.get("restriction"))
@@ -129,6 +132,7 @@ class EngineApp(QuartTrio):
             route = partial(_call_middleware, middleware, route)
         return await route()
 
+    @override
     def create_url_adapter(self, request: BaseRequestWebsocket | None) -> MapAdapter | None:
         """Match only the path, because clients of a unix socket send any Host header, or none."""
         if request is None:
@@ -136,6 +140,7 @@ class EngineApp(QuartTrio):
         method = cast(EngineRequest, request).method
         return MapAdapter(self.url_map, "localhost", "/", "", "http", request.path, method)
 
+    @override
     async def asgi_app(self, scope: Any, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         """Move the version from the path to the request's state, and add the request's correlation id for the log.
 

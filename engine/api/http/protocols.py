@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sized
 from contextlib import suppress
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, cast, override
 from urllib.parse import quote_from_bytes
 
 import h11
@@ -244,6 +244,7 @@ class RequestRunner(TaskGroup):
         self._nursery = nursery
         self._requests = nursery
 
+    @override
     async def spawn_app(
         self,
         app: AppWrapper,
@@ -323,6 +324,7 @@ class EngineProtocol(H11Protocol):
         self._reading = trio.Lock()
         self.can_read = cast(Any, self._next)
 
+    @override
     async def handle(self, event: Event) -> None:
         if not isinstance(event, RawData):
             await super().handle(event)
@@ -349,6 +351,7 @@ class EngineProtocol(H11Protocol):
                 await self._handle_events()
             await self._account_for_input()
 
+    @override
     async def _handle_events(self) -> None:
         if self.connection.their_state is h11.IDLE:
             self._escape_request_line()
@@ -380,6 +383,7 @@ class EngineProtocol(H11Protocol):
                 await self._client.refuse(431, f"the request has more than {HEADERS_MAX} headers")
         await self._client.reserve_memory(self._request_bytes + len(unparsed))
 
+    @override
     async def stream_send(self, event: StreamEvent) -> None:
         if isinstance(event, ResponseEvent) and event.status_code >= 200:
             await self._send_head(event)
@@ -406,6 +410,7 @@ class EngineProtocol(H11Protocol):
             await self.can_read.set()
             await self.send(Closed())
 
+    @override
     async def _maybe_recycle(self) -> None:
         """Do nothing at the end of a request's body, where hypercorn would cut the route off during a shutdown."""
 
@@ -429,6 +434,7 @@ class EngineProtocol(H11Protocol):
                 raise
             return b""
 
+    @override
     async def _create_stream(self, request: h11.Request) -> None:
         """Like hypercorn's method, except that a websocket is a hijack like any other."""
         headers = list(request.headers)
@@ -453,6 +459,7 @@ class EngineProtocol(H11Protocol):
         self.keep_alive_requests += 1
         await self.context.mark_request()
 
+    @override
     async def _check_protocol(self, event: h11.Request) -> None:
         if event.method == b"PRI" and event.target == b"*" and event.http_version == b"2.0":
             raise Http2Preface(b"PRI * HTTP/2.0\r\n\r\n" + self.connection.trailing_data[0])

@@ -5,7 +5,7 @@ Routes import `request` from here instead of from quart. It is the same proxy, w
 
 import functools
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from typing import Any, cast
+from typing import Any, cast, override
 from urllib.parse import parse_qsl
 
 import quart
@@ -169,6 +169,7 @@ class EngineRequest(TrioRequest):
         return cast(ApiVersion, self.state["api_version"])
 
     @functools.cached_property
+    @override
     def args(self) -> MultiDict[str, str]:
         """The query. Invalid UTF-8 becomes U+FFFD, as in Go."""
         return self._parse_query("replace")

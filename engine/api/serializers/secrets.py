@@ -3,7 +3,7 @@
 import base64
 import binascii
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 import msgspec
 
@@ -33,6 +33,7 @@ class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     driver: DriverBody | None = None
     templating: DriverBody | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"ContentBody({self.name})"
 

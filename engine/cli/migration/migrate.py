@@ -14,6 +14,7 @@ import os
 import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import override
 
 import httpx
 import msgspec
@@ -173,6 +174,7 @@ class _Migration(abc.ABC):
 
 
 class _Forward(_Migration):
+    @override
     async def _continue(self) -> None:
         progress = self._load()
         is_dry_run = self._arguments.dry_run
@@ -338,6 +340,7 @@ class _Forward(_Migration):
 
 
 class _Back(_Migration):
+    @override
     async def _continue(self) -> None:
         progress = self._load()
         if progress is None:

@@ -10,7 +10,7 @@ from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from engine.cli.plugins.accounts import LIMIT_BYTES, LIMIT_S
 from engine.cli.plugins.client import Client, CommandError
@@ -234,9 +234,11 @@ class FrozenCompose(Compose):
         placeholders = {name: {"image": "none", "profiles": ["ishmael-inactive"]} for name in inactive}
         self._input = _document({**model, "services": {**model["services"], **placeholders}})
 
+    @override
     def model(self) -> Any:
         return json.loads(self._printed)
 
+    @override
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         return self._inactive
 

@@ -5,6 +5,7 @@ happen. Source: moby daemon/internal/metrics/metrics.go.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from typing import override
 
 import prometheus_client as prometheus
 import trio
@@ -174,6 +175,7 @@ class Metrics(Collector):
         if (requested_ns := self._requested_ns.pop((action, outcome.key), None)) is not None:
             self._actions["container"].labels(action).observe(max(0, outcome.time_ns - requested_ns) / SECOND_NS)
 
+    @override
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics, for one scrape."""
         store = self._store

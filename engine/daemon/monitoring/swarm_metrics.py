@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import override
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -19,6 +20,7 @@ class SwarmMetrics(Collector):
     def __init__(self, swarm: SwarmReactor) -> None:
         self._swarm = swarm
 
+    @override
     def collect(self) -> Iterator[Metric]:
         if not self._swarm.status.manages:
             return

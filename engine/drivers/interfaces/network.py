@@ -5,7 +5,7 @@ The driver allocates nothing: addresses and ports come from the log (aggregates/
 
 import errno
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Protocol, override
 
 import msgspec
 
@@ -26,6 +26,7 @@ class PortInUseError(DriverError):
         super().__init__("join", message, errno=errno.EADDRINUSE, retriable=True)
         self.port = port
 
+    @override
     def again(self) -> PortInUseError:
         return PortInUseError(self.port, self.message)
 

@@ -4,7 +4,7 @@ The messages, and what a certificate's owner may do, are in engine/raft/peers.
 """
 
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 import trio
 
@@ -34,6 +34,7 @@ class Credentials(NamedTuple):
     key: bytes = b""
     certificate: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return "Credentials(***)"
 

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import Protocol, override
 
 import msgspec
 
@@ -27,6 +27,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
         """Return the credentials if they can authenticate the user, else None."""
         return self if self.username or self.password or self.identity_token or self.registry_token else None
 
+    @override
     def __repr__(self) -> str:
         return "Credentials(***)"
 

@@ -1,6 +1,6 @@
 """The interface to remote git repositories, as sources of builds."""
 
-from typing import Protocol
+from typing import Protocol, override
 
 import msgspec
 
@@ -24,6 +24,7 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
     known_hosts: str = ""
     guard: Guard | None = None
 
+    @override
     def __repr__(self) -> str:
         return "Repository(***)"
 

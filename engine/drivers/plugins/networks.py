@@ -8,7 +8,7 @@ import contextlib
 import ipaddress
 import socket
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Literal
+from typing import Annotated, Literal, override
 
 import msgspec
 from msgspec.structs import replace
@@ -98,6 +98,7 @@ class _IpamAnswer(Answer, frozen=True):
     data: Mapping[str, str] = {}
 
     @property
+    @override
     def refusal(self) -> str:
         return self.err or self.error
 

@@ -9,6 +9,7 @@ Sources: distribution/spec/auth/{token,oauth}.md; RFC 9110 section 11.
 
 import base64
 import hashlib
+from typing import override
 from weakref import WeakValueDictionary
 
 import httpx
@@ -38,6 +39,7 @@ class TokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
     refresh_token: str | None = None
     expires_in: int | None = None
 
+    @override
     def __repr__(self) -> str:
         return "TokenAnswer(***)"
 

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from http.cookiejar import CookieJar
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import httpx
 import trio
@@ -51,6 +51,7 @@ IDLE_CLIENTS_MAX = 16
 class _NoCookies(CookieJar):
     """A jar that stays empty. A session cookie would give one user's access to everybody else."""
 
+    @override
     def extract_cookies(self, response: object, request: object) -> None:
         """Ignore `Set-Cookie` without parsing it."""
 

@@ -9,7 +9,7 @@ import logging
 import sqlite3
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import msgspec
 
@@ -35,6 +35,7 @@ class LiveStreams(States[Any]):
         super().__init__(decider, type(decider.initial("")))
 
     @property
+    @override
     def name(self) -> str:
         return f"live-{self._decider.name}"
 

@@ -17,7 +17,7 @@ import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from uuid import UUID
 
 from eventsourcing.persistence import IntegrityError, Notification, StoredEvent
@@ -86,6 +86,7 @@ class LogRecorder(ArchiveAwareRecorder):
         self.chain_hash = chain.GENESIS
         """The chain hash of the last commit."""
 
+    @override
     def construct_create_table_statements(self) -> list[str]:
         statements = (chain.CREATE_TABLE, store.CREATE_TABLE, store.CREATE_STATES)
         return [*super().construct_create_table_statements(), *statements]
@@ -123,6 +124,7 @@ class LogRecorder(ArchiveAwareRecorder):
         connection.execute("PRAGMA secure_delete=ON")  # removed history leaves no copy; the default varies by build
         return connection.cursor()
 
+    @override
     def insert_events(
         self, stored_events: Sequence[StoredEvent], *, segments: Sequence[SegmentEntry] = (), **kwargs: Any
     ) -> Sequence[int]:
@@ -201,9 +203,11 @@ class LogRecorder(ArchiveAwareRecorder):
                     self._writer.execute("ROLLBACK")
                 raise
 
+    @override
     def max_notification_id(self) -> int | None:  # type: ignore[override]  # None for an empty log, as in the library
         return self.position or None
 
+    @override
     def select_notifications(
         self,
         start: int | None,
@@ -220,6 +224,7 @@ class LogRecorder(ArchiveAwareRecorder):
             start, limit, last, topics, inclusive_of_start=inclusive_of_start, bytes_max=bytes_max
         )
 
+    @override
     def select_events(
         self,
         originator_id: UUID | str,

@@ -8,7 +8,7 @@ import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import cast
+from typing import cast, override
 
 import msgspec
 from eventsourcing.application import Application
@@ -70,14 +70,17 @@ class LogStore(Application[str]):
                 yield from cast("Iterator[Recorded]", self.events.get(stream, gt=first - 1, lte=version))
                 first = page_bytes = 0
 
+    @override
     def construct_env(self, name: str, env: EnvType | None = None) -> Environment:
         return Environment(name, dict(env or {}))
 
+    @override
     def construct_factory(self, env: Environment) -> InfrastructureFactory:
         factory = LogFactory(env)
         factory.application_recorder_class = self._recorder_type
         return cast("InfrastructureFactory", factory)
 
+    @override
     def construct_mapper(self) -> EventMapper:
         return self._event_mapper
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 import h2.config
 import h2.connection
@@ -57,6 +57,7 @@ Headers = Sequence[tuple[str, str]]
 class _PlainEncoder(hpack.Encoder):
     """Leaves out Huffman coding, whose time in hpack grows with the square of a header's length."""
 
+    @override
     def encode(self, headers: Any, huffman: bool = False) -> bytes:
         return super().encode(headers, huffman)
 

@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 from contextlib import suppress
+from typing import override
 
 import trio
 
@@ -52,6 +53,7 @@ class UntrustedClientSockets(ClientSockets):
     def __init__(self) -> None:
         self._threads = trio.CapacityLimiter(CLOSING_THREADS_MAX)
 
+    @override
     def read(self, fd: int, size: int) -> bytes:
         """Like `os.read`, but raises ConnectionAbortedError and reads nothing if the data comes with descriptors."""
         sock = socket.socket(fileno=fd)
@@ -65,6 +67,7 @@ class UntrustedClientSockets(ClientSockets):
             raise ConnectionAbortedError("the client has sent file descriptors")
         return os.read(fd, len(data))
 
+    @override
     def close(self, sock: trio.socket.SocketType) -> None:
         if sock.fileno() < 0:
             return
@@ -89,6 +92,7 @@ class UntrustedClientSockets(ClientSockets):
         trio.lowlevel.notify_closing(sock)
         trio.lowlevel.spawn_system_task(self._close_in_thread, sock.detach())
 
+    @override
     async def wait_for_capacity(self) -> None:
         async with self._threads:
             pass

@@ -5,6 +5,7 @@ import math
 import ssl
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import override
 
 import httpcore
 import trio
@@ -26,11 +27,12 @@ class NetworkBackend(httpcore.AsyncNetworkBackend):
         self._subnets = subnets
         self._addresses = addresses
 
+    @override
     async def connect_tcp(
         self,
         host: str,
         port: int,
-        timeout: float | None = None,  # noqa: ASYNC109 - httpcore's interface
+        timeout: float | None = None,
         local_address: str | None = None,
         socket_options: Iterable[httpcore.SOCKET_OPTION] | None = None,
     ) -> httpcore.AsyncNetworkStream:
@@ -51,16 +53,18 @@ class NetworkBackend(httpcore.AsyncNetworkBackend):
             raise httpcore.ConnectError(f"{host} no longer has an address in an insecure range")
         return allowed
 
+    @override
     async def connect_unix_socket(
         self,
         path: str,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: float | None = None,
         socket_options: Iterable[httpcore.SOCKET_OPTION] | None = None,
     ) -> httpcore.AsyncNetworkStream:
         assert not socket_options
         with _translated(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
             return _NetworkStream(await trio.open_unix_socket(path))
 
+    @override
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
@@ -69,23 +73,27 @@ class _NetworkStream(httpcore.AsyncNetworkStream):
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream
 
-    async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ASYNC109
+    @override
+    async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         with _translated(timeout, httpcore.ReadTimeout, httpcore.ReadError):
             return bytes(await self._stream.receive_some(max_bytes))
 
-    async def write(self, buffer: bytes, timeout: float | None = None) -> None:  # noqa: ASYNC109
+    @override
+    async def write(self, buffer: bytes, timeout: float | None = None) -> None:
         if buffer:
             with _translated(timeout, httpcore.WriteTimeout, httpcore.WriteError):
                 await self._stream.send_all(buffer)
 
+    @override
     async def aclose(self) -> None:
         await self._stream.aclose()
 
+    @override
     async def start_tls(
         self,
         ssl_context: ssl.SSLContext,
         server_hostname: str | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: float | None = None,
     ) -> httpcore.AsyncNetworkStream:
         try:
             with _translated(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
@@ -96,6 +104,7 @@ class _NetworkStream(httpcore.AsyncNetworkStream):
             raise
         return _NetworkStream(secure)
 
+    @override
     def get_extra_info(self, info: str) -> object:
         if info == "ssl_object" and isinstance(self._stream, TlsStream):
             return self._stream.ssl_object

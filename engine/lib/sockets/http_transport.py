@@ -8,6 +8,7 @@ import os
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
+from typing import override
 
 import httpcore
 import httpx
@@ -56,6 +57,7 @@ class HttpTransport(httpx.AsyncBaseTransport):
         self._pools: dict[str, httpcore.AsyncConnectionPool] = {}
         """The pools by the URL of the proxy; "" for direct connections."""
 
+    @override
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         url = request.url
         assert isinstance(request.stream, httpx.AsyncByteStream)
@@ -73,6 +75,7 @@ class HttpTransport(httpx.AsyncBaseTransport):
             response.status, headers=response.headers, stream=_Body(response), extensions=response.extensions
         )
 
+    @override
     async def aclose(self) -> None:
         while self._pools:
             _, pool = self._pools.popitem()
@@ -95,12 +98,14 @@ class _Body(httpx.AsyncByteStream):
     def __init__(self, response: httpcore.Response) -> None:
         self._response = response
 
+    @override
     async def __aiter__(self) -> AsyncIterator[bytes]:
         assert isinstance(self._response.stream, AsyncIterable)
         with _translated():
             async for chunk in self._response.stream:
                 yield chunk
 
+    @override
     async def aclose(self) -> None:
         await self._response.aclose()
 

@@ -12,6 +12,7 @@ import os
 import socket
 import ssl
 from collections.abc import Iterator
+from typing import override
 
 import trio
 
@@ -57,6 +58,7 @@ class TlsSocket(trio.abc.Stream):
             await self._flush()
             return self._tls.getpeercert(binary_form=True) or b""
 
+    @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._sending:
@@ -74,10 +76,12 @@ class TlsSocket(trio.abc.Stream):
                     await trio.lowlevel.cancel_shielded_checkpoint()
         self._sending = False
 
+    @override
     async def wait_send_all_might_not_block(self) -> None:
         with self._translated():
             await trio.lowlevel.wait_writable(self._socket)
 
+    @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         with self._translated():
             while self._outgoing.pending <= RECORD_BYTES:  # replies to requests for new keys go with the next message
@@ -136,6 +140,7 @@ class TlsSocket(trio.abc.Stream):
                 self._errno = self._errno or error.errno or 0
             raise trio.BrokenResourceError(str(error)) from error
 
+    @override
     async def aclose(self) -> None:
         if self._socket.fileno() >= 0:
             trio.lowlevel.notify_closing(self._socket)

@@ -5,6 +5,7 @@ Use this instead of `trio.SSLStream`, which runs the handshake on the event loop
 
 import ssl
 from contextlib import suppress
+from typing import override
 
 import trio
 
@@ -66,6 +67,7 @@ class TlsStream(trio.abc.Stream):
         await self._flush()
         self._is_established = True
 
+    @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         self._check_established()
@@ -81,9 +83,11 @@ class TlsStream(trio.abc.Stream):
             await self._flush()
         self._is_sending = False
 
+    @override
     async def wait_send_all_might_not_block(self) -> None:
         await self.transport.wait_send_all_might_not_block()
 
+    @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         await trio.lowlevel.checkpoint()
         self._check_established()
@@ -104,6 +108,7 @@ class TlsStream(trio.abc.Stream):
                 raise trio.BrokenResourceError("the connection ended without close_notify")
         raise trio.BrokenResourceError("the peer asks for new keys too often")
 
+    @override
     async def aclose(self) -> None:
         """Send close_notify if that is possible, without waiting for the peer's, and close the transport."""
         says_goodbye = self._is_established and not self._is_sending and not self._https_compatible

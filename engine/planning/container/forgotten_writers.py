@@ -9,7 +9,7 @@ database over the network.
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.volume.folders import Data, overlap
@@ -45,6 +45,7 @@ class RunHistory(Containers):
         self._views = views
         self.runs: dict[tuple[str, int], Run] = {}
 
+    @override
     def changed(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         super().changed(key, before, after)
         if after is not None and after.starting:

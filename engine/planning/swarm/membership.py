@@ -7,6 +7,7 @@ import contextlib
 import enum
 import ipaddress
 from collections.abc import Iterable, Sequence
+from typing import override
 from urllib.parse import urlsplit
 
 import msgspec
@@ -54,6 +55,7 @@ class SigningRoot(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str = ""
     key: str = ""
 
+    @override
     def __repr__(self) -> str:
         return "SigningRoot(***)"
 
@@ -116,6 +118,7 @@ class JoinSwarm(msgspec.Struct, frozen=True, kw_only=True):
     token: str
     availability: Availability = Availability.ACTIVE
 
+    @override
     def __repr__(self) -> str:
         return f"JoinSwarm({self.managers})"
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from functools import partial
+from typing import override
 
 from msgspec.structs import replace
 
@@ -22,6 +23,7 @@ NAME_LENGTH_MAX, NAME_STEPS_MAX = 512, 100
 class _Fields(dict[str, object]):
     """A struct of Go: unlike in a map, an unknown name is an error."""
 
+    @override
     def __contains__(self, name: object) -> bool:
         return True
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection
+from typing import override
 
 from engine.aggregates.swarm.task import DECIDER, TaskState
 from engine.projections.states import States
@@ -35,11 +36,13 @@ class TaskIndex(States[TaskState]):
         """Return the addresses that tasks hold on a network."""
         return self._addresses.get(network_id, ())
 
+    @override
     def reset(self) -> None:
         super().reset()
         for index in (self._owned, self._revisions, self._claimed, self._addresses):
             index.clear()
 
+    @override
     def changed(self, key: str, before: TaskState | None, after: TaskState | None) -> None:
         task = after or before
         if task is None:

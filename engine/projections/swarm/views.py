@@ -5,7 +5,7 @@ Objects are found as in Docker: by full id, then by name, then by id prefix.
 
 import time
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, override
 
 import msgspec
 
@@ -38,6 +38,7 @@ class Named[S](States[S]):
         super().__init__(decider, state_type)
         self.name_of = name_of
 
+    @override
     def changed(self, key: str, before: S | None, after: S | None) -> None:
         self.revision += 1
 
@@ -77,6 +78,7 @@ class _Nodes(Named[NodeState]):
         super().__init__(node.DECIDER, NodeState, lambda state: state.name)
         self._stopwatch = stopwatch
 
+    @override
     def changed(self, key: str, before: NodeState | None, after: NodeState | None) -> None:
         super().changed(key, before, after)
         self._stopwatch.note(key, *([after.down_at] if after is not None else []))

@@ -19,7 +19,7 @@ receipts the other |
 import enum
 import math
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, override
 
 import msgspec
 import trio
@@ -76,6 +76,7 @@ class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskToJoin")
     cannot_listen: str = ""
     protocol: int = 1
 
+    @override
     def __repr__(self) -> str:
         return "JoinRequest(***)"
 
@@ -93,6 +94,7 @@ class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
     values: bytes
     unlock_key: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return "ManagerKeys(***)"
 
@@ -303,6 +305,7 @@ class ExcludedError(DriverError):
         super().__init__("take part in the swarm", message, kind=ErrorKind.FORBIDDEN)
         self.exclusion = exclusion
 
+    @override
     def again(self) -> ExcludedError:
         return ExcludedError(self.exclusion, self.message)
 

@@ -1,5 +1,7 @@
 """A connection in memory, so that a manager's own node talks to it as any other node does."""
 
+from typing import override
+
 import trio
 
 from engine.raft.peers.frames import Frames
@@ -10,16 +12,20 @@ class _End(trio.abc.Stream):
         self._outgoing = outgoing
         self._incoming = incoming
 
+    @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self._outgoing.send(bytes(data))
 
+    @override
     async def wait_send_all_might_not_block(self) -> None:
         await trio.lowlevel.checkpoint()
 
+    @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Return a whole frame even if it is longer than max_bytes, which `Frames` allows."""
         return await anext(self._incoming, b"")
 
+    @override
     async def aclose(self) -> None:
         self._outgoing.close()
         self._incoming.close()

@@ -5,7 +5,7 @@ node. An error becomes the task's, and so enters the log: it quotes nothing of a
 """
 
 from collections import defaultdict
-from typing import ClassVar
+from typing import ClassVar, override
 
 import trio
 
@@ -28,6 +28,7 @@ class _Secret(Answer, frozen=True):
     IS_SECRET: ClassVar[bool] = True
     value: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return "Secret(***)"
 

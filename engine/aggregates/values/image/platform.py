@@ -4,6 +4,8 @@ Owns parsing, normalising and the order of fallbacks. Source: containerd/platfor
 and the vector of compatible variants).
 """
 
+from typing import override
+
 import msgspec
 
 from engine.lib.errors import Reason, Rejected
@@ -36,6 +38,7 @@ class Platform(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     architecture: str
     variant: str = ""
 
+    @override
     def __str__(self) -> str:
         return "/".join(part for part in (self.os, self.architecture, self.variant) if part)
 

@@ -3,6 +3,8 @@
 Owns parsing, normalising and the familiar form. Source: distribution/reference (grammar and normalisation rules).
 """
 
+from typing import override
+
 import msgspec
 
 from engine.lib.errors import Reason, Rejected
@@ -73,6 +75,7 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
         """
         return self.familiar_name == "sha256"
 
+    @override
     def __str__(self) -> str:
         text = self.repository
         if self.tag:

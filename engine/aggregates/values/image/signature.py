@@ -1,5 +1,7 @@
 """A verified signature of an image or a plugin."""
 
+from typing import override
+
 import msgspec
 
 from engine.aggregates.values.ids import Digest
@@ -23,6 +25,7 @@ class Signer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     issuer: str = ""
     authority: str = ""
 
+    @override
     def __str__(self) -> str:
         return f"the key {self.key_id[:19]}" if self.key_id else f"{self.identity} (issuer {self.issuer})"
 

@@ -7,6 +7,7 @@ Source: moby api/types/network/port.go, daemon/container.go (validation), daemon
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import override
 
 import msgspec
 
@@ -37,6 +38,7 @@ class PortRange(msgspec.Struct, frozen=True, kw_only=True, order=True):
     def __iter__(self) -> Iterator[int]:
         return iter(range(self.first, self.last + 1))
 
+    @override
     def __str__(self) -> str:
         numbers = str(self.first) if self.first == self.last else f"{self.first}-{self.last}"
         return f"{numbers}/{self.protocol}"

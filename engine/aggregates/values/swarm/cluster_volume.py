@@ -1,6 +1,7 @@
 """Values of cluster volumes, with Docker's names in JSON. Source: Engine API `ClusterVolume`; the CSI specification."""
 
 from collections.abc import Mapping
+from typing import override
 
 import msgspec
 from msgspec import field
@@ -136,5 +137,6 @@ class CsiVolume(msgspec.Struct, frozen=True, kw_only=True):
     info: VolumeInfo = VolumeInfo()
     secrets: Mapping[str, bytes] = {}
 
+    @override
     def __repr__(self) -> str:
         return f"CsiVolume({self.id}, ***)"

@@ -1,5 +1,7 @@
 """`/auth`, `/distribution/...`, `/images/search`: requests to a registry."""
 
+from typing import override
+
 import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
@@ -36,6 +38,7 @@ class AuthBody(msgspec.Struct, frozen=True, kw_only=True):
     identitytoken: str = ""
     registrytoken: str = ""
 
+    @override
     def __repr__(self) -> str:
         return "AuthBody(***)"
 

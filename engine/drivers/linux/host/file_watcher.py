@@ -3,6 +3,7 @@
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
+from typing import override
 
 import trio
 
@@ -14,6 +15,7 @@ _LINKS_MAX = 40
 
 
 class _RecheckedWatch(Watch):
+    @override
     async def changed(self) -> None:
         with trio.move_on_after(RECHECK_S):
             await super().changed()

@@ -3,6 +3,8 @@
 Source: linux/if_link.h; moby daemon/libnetwork/drivers/ipvlan.
 """
 
+from typing import override
+
 from engine.aggregates.values.network.drivers import IPVLAN
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.netlink.links import Attributes
@@ -19,6 +21,7 @@ class Ipvlan(ParentInterfaceDriver):
 
     record = IPVLAN
 
+    @override
     def data(self, spec: NetworkSpec) -> Attributes:
         mode = spec.options.get(MODE, "") or "l2"
         flag = spec.options.get(FLAG, "") or "bridge"

@@ -3,6 +3,8 @@
 Source: linux/if_link.h; moby daemon/libnetwork/drivers/macvlan.
 """
 
+from typing import override
+
 from engine.aggregates.values.network.drivers import MACVLAN
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.netlink.links import Attributes
@@ -18,6 +20,7 @@ class Macvlan(ParentInterfaceDriver):
 
     record = MACVLAN
 
+    @override
     def data(self, spec: NetworkSpec) -> Attributes:
         mode = spec.options.get(MODE, "") or "bridge"
         if mode not in _MODES:

@@ -8,7 +8,7 @@ import json
 from base64 import b64decode, b64encode
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -31,6 +31,7 @@ _NO_PROOF = {"logIndex": "0", "treeSize": "1", "rootHash": "", "hashes": [], "ch
 class _PromisedEntry(TransparencyLogEntry):
     """An entry for which the log's signed promise to include it is enough, as it is for `cosign verify --offline`."""
 
+    @override
     def _verify(self, keyring: Any) -> None:
         self._verify_set(keyring)
 
@@ -39,6 +40,7 @@ class _SimpleSigningBundle(Bundle):
     """The parts of a simple signing signature. It has no proof of inclusion, which the library would require."""
 
     @property
+    @override
     def log_entry(self) -> TransparencyLogEntry:
         return _PromisedEntry(super().log_entry._inner)
 

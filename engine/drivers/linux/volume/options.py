@@ -5,6 +5,7 @@ moby/sys/mount flags_linux.go.
 """
 
 from collections.abc import Mapping
+from typing import override
 
 import msgspec
 
@@ -57,6 +58,7 @@ class MountRequest(msgspec.Struct, frozen=True, kw_only=True):
     flags: int
     data: str
 
+    @override
     def __repr__(self) -> str:
         return f"MountRequest({self.device!r}, {self.kind!r}, {self.flags:#x})"
 

@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
+from typing import override
 
 import trio
 
@@ -45,15 +46,18 @@ class PluggedVolumes(LocalVolumes):
         self._engine_id = engine_id
         self._plugin_locks: dict[VolumeName, trio.Lock] = {}
 
+    @override
     async def create(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
     ) -> str:
         return await super().create(name, {} if PLUGIN in options else options, unless=unless)
 
+    @override
     async def remove(self, name: VolumeName) -> None:
         await super().remove(name)
         self._plugin_locks.pop(name, None)
 
+    @override
     async def mount(self, name: VolumeName, options: Mapping[str, str]) -> str:
         if PLUGIN not in options:
             return await super().mount(name, options)
@@ -79,6 +83,7 @@ class PluggedVolumes(LocalVolumes):
             await user_paths.run_apart(data, bind, MOUNT_TIMEOUT_S)
             return data
 
+    @override
     async def unmount(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
     ) -> None:
@@ -99,6 +104,7 @@ class PluggedVolumes(LocalVolumes):
                 raise
             return await on_disk(self._marker(name).unlink)
 
+    @override
     def has_mounted(self, name: VolumeName, options: Mapping[str, str]) -> bool:
         return exists(self._marker(name)) if PLUGIN in options else super().has_mounted(name, options)
 

@@ -1,6 +1,7 @@
 """What a node is assigned: items by key. A manager sends only the items that have changed."""
 
 from collections.abc import Mapping
+from typing import override
 
 import msgspec
 
@@ -14,6 +15,7 @@ from engine.aggregates.values.swarm.service import PortConfig, ServiceSpec, Task
 
 
 class _Item(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+    @override
     def __repr__(self) -> str:
         return f"{type(self).__name__}(***)"
 

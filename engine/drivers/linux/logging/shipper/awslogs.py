@@ -5,6 +5,7 @@ import functools
 import os
 from collections.abc import Sequence
 from types import SimpleNamespace
+from typing import override
 
 from botocore.awsrequest import AWSPreparedRequest, AWSResponse
 from botocore.config import Config
@@ -38,6 +39,7 @@ class CloudWatch(Destination):
         self._session = get_session()
         self._http = BoundedHttp(self._session.get_config_variable("ca_bundle"))
 
+    @override
     def open(self) -> None:
         options = self._options
         session = self._session
@@ -80,11 +82,13 @@ class CloudWatch(Destination):
                     client.create_log_group(logGroupName=self._stream_address["logGroupName"])
                 client.create_log_stream(**self._stream_address)
 
+    @override
     def continues(self, record: LogRecord, following: LogRecord) -> bool:
         if record.is_partial:
             return record.stream == following.stream
         return self._multiline_pattern is not None and not self._multiline_pattern.search(following.text.decode())
 
+    @override
     def send(self, records: Sequence[LogRecord]) -> None:
         """Send records. Those of a request must be sorted by time, and not empty."""
         ending = "" if self._multiline_pattern is None else "\n"
@@ -98,5 +102,6 @@ class CloudWatch(Destination):
         except self._client.exceptions.InvalidParameterException as error:
             raise DestinationError(str(error), 400) from error
 
+    @override
     def close(self) -> None:
         self._http.close()

@@ -9,6 +9,7 @@ import json
 import os
 import time
 from collections.abc import Mapping, Sequence
+from typing import override
 
 import google.auth
 import httpx
@@ -49,6 +50,7 @@ class CloudLogging(Destination):
             metadata=attributes(subject),
         )
 
+    @override
     def open(self) -> None:
         options = self._options
         host = _metadata(time.monotonic() // _METADATA_S)
@@ -71,6 +73,7 @@ class CloudLogging(Destination):
         except (GoogleAuthError, OSError, DestinationError) as error:
             raise DestinationError(f"unable to connect or authenticate with Google Cloud Logging: {error}") from error
 
+    @override
     def send(self, records: Sequence[LogRecord]) -> None:
         entries = [
             {
@@ -84,6 +87,7 @@ class CloudLogging(Destination):
         ]
         self._write("gcplogs-docker-driver", entries)
 
+    @override
     def close(self) -> None:
         self._opened.close()
 

@@ -5,6 +5,7 @@ import gzip
 import os
 import uuid
 from collections.abc import Sequence
+from typing import override
 
 import msgspec
 
@@ -40,10 +41,12 @@ class Splunk(Destination):
         verifies = not flag(options, "splunk-insecureskipverify")
         self._http = BoundedHttp(options.get("splunk-capath"), options.get("splunk-caname"), verifies=verifies)
 
+    @override
     def open(self) -> None:
         if flag(self._options, "splunk-verify-connection", default=True):
             self._request("OPTIONS", b"", {}, "verify connection")
 
+    @override
     def send(self, records: Sequence[LogRecord]) -> None:
         # The collector refuses a whole batch with an empty record in it.
         sent = [record for record in records if self._format != "raw" or record.text.decode().strip()]
@@ -57,6 +60,7 @@ class Splunk(Destination):
         if sent:
             self._request("POST", body, headers, "send event")
 
+    @override
     def close(self) -> None:
         self._http.close()
 

@@ -6,7 +6,7 @@ load` and `import`, are decompressed by the standard library.
 
 import io
 from collections.abc import Callable, Iterator
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, cast, override
 
 CHUNK = 1 << 20
 _SMALL_CHUNK = 512
@@ -61,9 +61,11 @@ class _Rejoined(io.RawIOBase):
         self._first = first
         self._rest = rest
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: Any) -> int | None:
         if not self._first:
             return self._rest.readinto(buffer)

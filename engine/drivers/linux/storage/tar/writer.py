@@ -10,6 +10,7 @@ import os
 import stat
 import zlib
 from collections.abc import Collection, Mapping
+from typing import override
 
 from engine.drivers.linux.storage.tar.reader import EXACT_MAP_BYTES_MAX, EXTENDED_BYTES_MAX, SOCKET_RECORD
 from engine.drivers.linux.storage.tree.copying import next_data
@@ -239,10 +240,12 @@ class UnprivilegedWriter(TreeWriter):
     does, such a program would make every user of the host root.
     """
 
+    @override
     def _mode_of(self, status: os.stat_result) -> int:
         privileges = 0 if stat.S_ISDIR(status.st_mode) else stat.S_ISUID | stat.S_ISGID
         return stat.S_IMODE(status.st_mode) & ~privileges
 
+    @override
     def xattrs_of(self, source: bytes | int) -> dict[bytes, bytes]:
         return {name: value for name, value in super().xattrs_of(source).items() if name != b"security.capability"}
 
@@ -269,11 +272,13 @@ class ExactWriter(TreeWriter):
                     if child and stat.S_ISDIR(status.st_mode):
                         walk.enter()
 
+    @override
     def _header(self, block: bytes) -> None:
         if len(block) > EXTENDED_BYTES_MAX:  # Readers would refuse the whole archive.
             raise OSError(errno.E2BIG, "its path and its extended attributes take more than 1 MiB in a tar archive")
         self._put(block)
 
+    @override
     def entry(self, source: bytes, name: bytes, status: os.stat_result) -> None:
         is_sparse = stat.S_ISREG(status.st_mode) and status.st_blocks * 512 < status.st_size
         if not is_sparse or self._links.get(file_of(status)) is not None:
@@ -301,6 +306,7 @@ class ExactWriter(TreeWriter):
                 file.seek(offset)
                 self._content(file.fileno(), size)
 
+    @override
     def xattrs_of(self, source: bytes | int) -> dict[bytes, bytes]:
         follow = isinstance(source, int)
         names = filter(is_data, map(os.fsencode, os.listxattr(source, follow_symlinks=follow)))
@@ -311,6 +317,7 @@ class ExactWriter(TreeWriter):
             for name in kept
         }
 
+    @override
     def _more_records(self, status: os.stat_result) -> dict[bytes, bytes]:
         seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 1_000_000_000)
         records = dict([SOCKET_RECORD] if stat.S_ISSOCK(status.st_mode) else [])

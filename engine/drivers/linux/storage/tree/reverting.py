@@ -3,7 +3,7 @@
 import os
 import stat
 from collections.abc import Iterable, Iterator
-from typing import BinaryIO
+from typing import BinaryIO, override
 
 from engine.drivers.linux.storage.tree.copying import can_set_attributes_of_links, copy_xattrs, has_same_data
 from engine.drivers.linux.storage.tree.mirroring import (
@@ -69,12 +69,14 @@ class Reversion(Mirror):
             return "C" if _has_other_attributes(*walk.directories) else ""
         return "" if self._is_unchanged(snapshot, present, name, version_of(walk.short_path, now)) else "C"
 
+    @override
     def _file(self, walk: Walk, name: bytes, status: os.stat_result) -> None:
         # On a share that ignores case, the kernel may still find `Readme` after `make_room` has deleted `README`.
         if not walk.is_listed_by_all:
             remove_entry(walk.directories[1], name)
         super()._file(walk, name, status)
 
+    @override
     def _update(self, source: int, target: int, name: bytes, path: bytes | None, status: os.stat_result) -> None:
         now = status_of(target, name)
         # Its present names are removed only as the walk reaches them, so it needs room for those of the snapshot too.
@@ -92,6 +94,7 @@ class Reversion(Mirror):
         except BlockingIOError:  # A file with a write lease cannot be read now, but it can be replaced.
             return False
 
+    @override
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         if self._links_have_attributes or not stat.S_ISLNK(status.st_mode):
             revert_attributes(source, target, status)

@@ -10,6 +10,7 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
+from typing import override
 
 from engine.drivers.linux.libc import RESOLVE_IN_ROOT, RESOLVE_NO_SYMLINKS, openat2
 from engine.drivers.linux.storage.tree.overlay_view import is_whiteout
@@ -113,6 +114,7 @@ class Root:
 class LayerRoot(Root):
     """The tree of a build. If it has one layer, that is mounted without an overlay, which would hide its whiteouts."""
 
+    @override
     def stat(self, resolved: bytes) -> os.stat_result | None:
         status = super().stat(resolved)
         return None if status is None or is_whiteout(status) else status
