@@ -2,15 +2,9 @@
 
 import sys
 
-from engine.cli.main import main as _main
-from engine.lib.interpreter import ensure_utf8
+from engine.cli.main import main
 
-
-def main() -> int:
-    """Run the engine or a subcommand. Return the exit status."""
-    ensure_utf8()
-    return _main()
-
+__all__ = ["main"]
 
 if __name__ == "__main__":
     sys.exit(main())

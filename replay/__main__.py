@@ -3,7 +3,6 @@
 import gc
 import sys
 
-from engine.lib.interpreter import ensure_utf8
 from replay.cli.main import main as _main
 
 YOUNG_OBJECTS = 100_000
@@ -11,7 +10,6 @@ YOUNG_OBJECTS = 100_000
 
 def main() -> int:
     """Execute one command. Return the exit code."""
-    ensure_utf8()
     # A command creates many values and hardly any reference cycle. With the default setting, a third of the time of a
     # fold would be spent on collecting garbage.
     gc.set_threshold(YOUNG_OBJECTS)

@@ -151,7 +151,7 @@ def lay_out_files(tree: Path, prefix: str, python: str, build: str) -> Path:
     folder = f"{prefix}/{HOME}/versions/{build}"
     for command, entry in PROJECT["scripts"].items():
         module, _, function = entry.partition(":")
-        text = f"#!{folder}/bin/python -IXutf8\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
+        text = f"#!{folder}/bin/python -I\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
         _write(tree / UNPACKED / "libexec" / command, text, 0o755)
         launcher = LAUNCHER.format(folder=folder, command=command, python=python)
         _write(tree / UNPACKED / "bin" / command, launcher, 0o755)

@@ -35,7 +35,6 @@ EXCEPTIONS = {
     "engine.daemon.systemd": "asks systemctl whether the host is shutting down",
     "engine.cli.migration.dry_run": "runs a scratch engine in namespaces of its own",
     "engine.cli.migration.units": "switches the units of Docker and Ishmael with systemctl",
-    "engine.lib.interpreter": "runs the same program again in UTF-8 mode",
     "engine.cli.restore": "syncs a restored backup",
     "replay.verify.segments": "verifies the engine's own log on several processors",
 }
@@ -74,9 +73,3 @@ def test_every_process_is_sandboxed_or_has_a_reason() -> None:
     starting = {name for name in candidates if any(starts_process(ast.parse(sources[name])))}
     assert {name for name in starting if not within(name, *SANDBOX, *EXCEPTIONS)} == set()
     assert [name for name in EXCEPTIONS if not any(within(module, name) for module in starting)] == []
-
-
-def test_every_interpreter_is_started_in_utf8_mode() -> None:
-    """`python_command` does that. The supervisor runs itself again with its own options."""
-    building = {name for name, path in modules().items() if re.search(r"[\[(,] ?sys\.executable,", path.read_text())}
-    assert building == {"engine.lib.interpreter"}

@@ -29,7 +29,6 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import bootstrap
 from engine.drivers.linux.network.netlink import links, transport
 from engine.lib.errors import first_of
-from engine.lib.interpreter import python_command
 from engine.lib.removal import remove_path
 
 _NAMESPACES = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -107,7 +106,7 @@ async def _scratch_engine(config: DaemonConfig, parents: set[str]) -> AsyncItera
         plugin_dirs=(),
     )
     with (folder / "log").open("w") as log:
-        command = [*_NAMESPACES, *python_command("-P", "-m", __name__)]
+        command = [*_NAMESPACES, sys.executable, "-P", "-m", __name__]
         process = await trio.lowlevel.open_process(
             command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
         )

@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from engine.cli.plugins.client import Client, CommandError
-from engine.lib.interpreter import ensure_utf8
 from engine.lib.printable import printable
 from engine.version import ENGINE_VERSION
 
@@ -71,7 +70,6 @@ class Command(NamedTuple):
 
 def run_plugin(plugin: Command) -> int:
     """Do what the docker CLI asks of a plugin, and return the exit code."""
-    ensure_utf8()
     global_options, words = _split_global_options(sys.argv[1:])
     first = words[0] if words else ""
     if first == METADATA:

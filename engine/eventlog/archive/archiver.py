@@ -15,6 +15,7 @@ Does not know: file formats, the rules of retention.
 import contextlib
 import logging
 import os
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -32,7 +33,6 @@ from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.steady_time import SteadyTime
 from engine.lib.clock import Clock
 from engine.lib.errors import DriverError
-from engine.lib.interpreter import python_command
 
 SEGMENT_EVENTS = 16_384
 INTERVAL_S = 20.0
@@ -223,7 +223,7 @@ async def run_worker(arguments: list[str]) -> WorkerResult:
     It dies with the engine, because the next engine's worker writes the same temporary file.
     """
     read_end, write_end = os.pipe()
-    command = python_command("-m", "engine.eventlog.archive.worker", *arguments, f"--lifeline={read_end}")
+    command = [sys.executable, "-m", "engine.eventlog.archive.worker", *arguments, f"--lifeline={read_end}"]
     package_parent = Path(__file__).parents[3]
     try:
         process = await trio.run_process(

@@ -99,8 +99,7 @@ class ForkServer:
     def __init__(self, modules: Sequence[str]) -> None:
         self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         # The caller may be in a test's network namespace, which the server must not keep alive.
-        # Its forks have the encoding that `ensure_utf8` gives to a new program.
-        command = ["unshare", "--net", *PYTHON, "-X", "utf8", "-m", __name__, *modules, " " * TITLE_BYTES]
+        command = ["unshare", "--net", *PYTHON, "-m", __name__, *modules, " " * TITLE_BYTES]
         with theirs:
             self.process = subprocess.Popen(
                 command, cwd=Path(__file__).parents[3], stdin=theirs, stdout=subprocess.DEVNULL

@@ -8,6 +8,7 @@ import contextlib
 import os
 import resource
 import subprocess
+import sys
 from pathlib import Path
 
 import trio
@@ -15,7 +16,6 @@ import trio
 from engine.drivers.interfaces.host import Question
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.interpreter import python_command
 
 PARALLEL_MAX = 2
 TIMEOUT_S = 120
@@ -43,7 +43,7 @@ class ReplayExplainer:
         raise DriverError("why", f"no answer within {TIMEOUT_S} s: run `replay why` on the engine's host")
 
     async def _run(self, question: Question) -> bytes:
-        command = python_command("-m", "replay", f"--log={self._data_root}", "why", "--for-docker")
+        command = [sys.executable, "-m", "replay", f"--log={self._data_root}", "why", "--for-docker"]
         if question.with_events:
             command.append("--all")
         if question.as_json:

@@ -22,7 +22,6 @@ from engine.drivers.linux.host import cgroups
 from engine.drivers.linux.host.user_namespaces import SUBORDINATE_SIZE, subordinate
 from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.server import container_cgroups
-from engine.lib.interpreter import python_command
 
 _NAMESPACES = kernel.CLONE_NEWUSER | kernel.CLONE_NEWNS
 _MAP_IDS_SCRIPT = 'read -r pid && newuidmap "$pid" $0 && newgidmap "$pid" $1'
@@ -50,7 +49,7 @@ def enter(exec_root: str, *, read_only: bool = False) -> None:
             f"{rootless.runtime_folder()} is not a writable folder: log in directly instead of with su or sudo, or set "
             "XDG_RUNTIME_DIR"
         )
-    command = python_command(*sys.orig_argv[1:])
+    command = [sys.executable, *sys.orig_argv[1:]]
     os.environ["XDG_RUNTIME_DIR"] = rootless.runtime_folder()
     _move_to_user_manager(command)
     try:

@@ -15,6 +15,7 @@ import os
 import pwd
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap, IdRange, joined, subordinate_ids, table
@@ -22,7 +23,6 @@ from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.files import closing_fd, exists
-from engine.lib.interpreter import python_command
 
 DEFAULT_USER = "dockremap"
 SUBORDINATE_SIZE = 65536
@@ -187,7 +187,7 @@ def network_namespace_owned_by(pid: int) -> int:
     It is for a container that shares another's pid or IPC namespace, and therefore its user namespace. A separate
     interpreter enters the namespace, which is slow, but rarely needed. Raises OSError.
     """
-    command = python_command("-S", "-E", "-I", "-c", _ENTER, str(pid))
+    command = [sys.executable, "-S", "-E", "-I", "-c", _ENTER, str(pid)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         if process.stdout.readline() != b"made\n":

@@ -1,6 +1,7 @@
 """The drivers awslogs, gcplogs and splunk: the plan with which a writer reaches their shipper."""
 
 import os
+import sys
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +17,6 @@ from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.servers import queue, server
 from engine.drivers.linux.sandbox.launcher import import_path
 from engine.lib.gocompat import regexp
-from engine.lib.interpreter import python_command
 
 WINDOW_BYTES = 1 << 20
 """In mode blocking, the output waits while the shipper has this much that is not acknowledged."""
@@ -33,7 +33,7 @@ def plan(log: LogSpec) -> dict[str, Any]:
     tag(log.subject)  # A start that does not wait for the shipper must fail for an invalid tag too.
     env = {name: value for name, value in sorted(os.environ.items()) if regexp.fullmatch(_VARIABLES, name)}
     files = _files(env, log.subject.config)
-    command = python_command("-I", "-S", "-c", _BOOT, import_path(), *files)
+    command = [sys.executable, "-I", "-S", "-c", _BOOT, import_path(), *files]
     # A shipper keeps its code and environment, and sees only the files that existed at its start. Others need another.
     identity = (supervisor_build(), command, env, list(map(os.path.exists, files)))
     name = f"logs-{zlib.crc32(repr(identity).encode()):08x}"

@@ -36,7 +36,6 @@ from engine.drivers.linux.supervisor.protocol.messages import (
 )
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd
-from engine.lib.interpreter import python_command
 
 _logger = logging.getLogger(__name__)
 
@@ -343,7 +342,7 @@ class Connection:
 
         The interpreter loads few modules (-S -E -I), because a small process forks fast.
         """
-        command = python_command("-S", "-E", "-I", SCRIPT, self._exec_root, self._data_root)
+        command = [sys.executable, "-S", "-E", "-I", SCRIPT, self._exec_root, self._data_root]
         with closing_fd(kernel.open_read_only(os.fsencode(sys.executable))) as interpreter:
             result = await trio.run_process(
                 command,

@@ -29,7 +29,6 @@ from engine.drivers.linux.sandbox.protocol import PACKET_BYTES_MAX, SCRATCH, Exi
 from engine.drivers.linux.sandbox.trees import Bind, FieldEncoder
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.interpreter import python_command
 
 _logger = logging.getLogger(__name__)
 
@@ -430,7 +429,7 @@ class Launcher:
             engine_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with server_end:
                 script = Path(__file__).with_name("__main__.py")
-                command = python_command("-I", "-S", str(script), import_path(), *map(str, cgroup_hierarchies()))
+                command = [sys.executable, "-I", "-S", str(script), import_path(), *map(str, cgroup_hierarchies())]
                 self._server = subprocess.Popen(
                     command,
                     stdin=server_end.fileno(),

@@ -7,6 +7,7 @@ import signal
 import socket
 import struct
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,7 +21,6 @@ from engine.drivers.linux.sandbox.cgroups import PREFIX, Cgroup
 from engine.drivers.linux.sandbox.launcher import cgroup_hierarchies, import_path
 from engine.drivers.linux.sandbox.policy import Policy, unprivileged_user
 from engine.drivers.linux.supervisor import kernel
-from engine.lib.interpreter import python_command
 
 REPLY_TIMEOUT_S = 30.0
 """A resolver that needs longer is considered hung."""
@@ -188,7 +188,7 @@ def _spawn(exec_root: Path, settings: protocol.Settings) -> subprocess.Popen[byt
         settings_file.seek(0)
         kernel.unshare(kernel.CLONE_NEWPID)
         return subprocess.Popen(
-            python_command("-P", "-S", "-m", _MAIN, str(_socket_path(exec_root))),
+            [sys.executable, "-P", "-S", "-m", _MAIN, str(_socket_path(exec_root))],
             pass_fds=(settings.listener_fd, settings.channel_fd),
             stdin=settings_file,
             stdout=log,
