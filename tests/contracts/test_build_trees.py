@@ -8,11 +8,11 @@ import shutil
 import stat
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from compression import zstd
 from pathlib import Path
 
 import pytest
 import trio
-import zstandard
 from trio.testing import wait_all_tasks_blocked
 
 from engine.aggregates.values.ids import Digest
@@ -426,10 +426,10 @@ async def test_a_zstd_archive_that_is_cut_between_two_files_is_refused(
     trees: LinuxBuildTrees, has_checksum: bool
 ) -> None:
     packed = b"".join([chunk async for chunk in archive({"first": b"1", "zeros": bytes(400_000), "last": b"2"})])
-    compressor = zstandard.ZstdCompressor(write_checksum=has_checksum).compressobj()
+    compressor = zstd.ZstdCompressor(options={zstd.CompressionParameter.checksum_flag: has_checksum})
     skippable_frame = b"\x50\x2a\x4d\x18\x02\0\0\0ab"
-    start = skippable_frame + compressor.compress(packed[:1024]) + compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
-    rest = compressor.compress(packed[1024:-512]) + compressor.flush() + zstandard.compress(packed[-512:])
+    start = skippable_frame + compressor.compress(packed[:1024]) + compressor.flush(compressor.FLUSH_BLOCK)
+    rest = compressor.compress(packed[1024:-512]) + compressor.flush() + zstd.compress(packed[-512:])
     await trees.write(CONTEXT, {"whole": start + rest, "cut": start + rest[:10]})
     await trees.edit(STEP, (), [copy("whole", "/", unpack=True)], [(CONTEXT,)])
     assert await trees.read((STEP,), ["last"]) == {"last": b"2"}

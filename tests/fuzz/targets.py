@@ -4,6 +4,7 @@ import io
 import struct
 import tempfile
 from collections.abc import Callable
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,7 +12,6 @@ import dnslib
 import msgspec
 import trio
 import trio.testing
-import zstandard
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.aggregates.values.image import manifest
@@ -126,7 +126,7 @@ def log_event(data: bytes) -> None:
 def log_segment(data: bytes) -> None:
     """A segment of the archive: two bytes with the length of its index, the index, and one block, uncompressed."""
     index_end = 2 + int.from_bytes(data[:2], "big")
-    index, block = zstandard.compress(data[2:index_end], 1), zstandard.compress(data[index_end:], 1)
+    index, block = zstd.compress(data[2:index_end], 1), zstd.compress(data[index_end:], 1)
     padded_block = block.ljust(1024, b"\0")  # so that the index stays true when the block changes
     trailer = struct.pack(">QI8s", len(MAGIC) + len(padded_block), len(index), MAGIC)
     with tempfile.NamedTemporaryFile(buffering=0) as file:

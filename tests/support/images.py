@@ -9,6 +9,7 @@ import os
 import subprocess
 import tarfile
 from collections.abc import Sequence
+from compression import zstd
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
@@ -120,9 +121,7 @@ def compressed(layer: bytes, how: str, *, oci: bool = False) -> tuple[bytes, str
     if how == "gzip":
         return gzip.compress(layer, 6, mtime=0), f"{base}{joint}gzip"
     if how == "zstd":
-        import zstandard
-
-        return zstandard.ZstdCompressor().compress(layer), f"{base}{joint}zstd"
+        return zstd.compress(layer), f"{base}{joint}zstd"
     return layer, base
 
 

@@ -14,13 +14,13 @@ import contextlib
 import itertools
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from compression import zstd
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
-import zstandard
 
 from engine.eventlog import chain
 from engine.eventlog.codec import LogError
@@ -154,7 +154,7 @@ def encode(commits: Iterable[Commit], chain_hash: bytes) -> tuple[bytes, Index]:
     places = []
     offset = len(MAGIC)
     for group in _blocks(commits):
-        data = _compressed(msgspec.msgpack.encode(_columns(group)))
+        data = compressed(msgspec.msgpack.encode(_columns(group)))
         places.append(_place(group, offset, len(data), chain_hash))
         for commit in group:
             chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
@@ -164,7 +164,7 @@ def encode(commits: Iterable[Commit], chain_hash: bytes) -> tuple[bytes, Index]:
     index = Index(
         first=places[0].first, last=places[-1].last, events=events, chain_hash=chain_hash, blocks=tuple(places)
     )
-    packed = _compressed(msgspec.msgpack.encode(index))
+    packed = compressed(msgspec.msgpack.encode(index))
     parts += [packed, _TRAILER.pack(offset, len(packed), MAGIC)]
     return b"".join(parts), index
 
@@ -429,14 +429,20 @@ def _hash(stream: str) -> int:
     return crc32(stream.encode())
 
 
-def _compressed(data: bytes) -> bytes:
-    return zstandard.ZstdCompressor(level=LEVEL, write_checksum=True).compress(data)
+def compressed(data: bytes, level: int = LEVEL) -> bytes:
+    """Return one frame of zstd, with a checksum."""
+    parameter = zstd.CompressionParameter
+    return zstd.compress(data, options={parameter.compression_level: level, parameter.checksum_flag: 1})
 
 
 def _decompressed(data: bytes, path: Path, bytes_max: int = 0) -> bytes:
+    decompressor = zstd.ZstdDecompressor()
     try:
-        if 0 < bytes_max < zstandard.frame_content_size(data):
-            raise SegmentError(f"{path}: a block has more than {bytes_max} bytes")
-        return zstandard.ZstdDecompressor().decompress(data)
-    except zstandard.ZstdError as error:
+        content = decompressor.decompress(data, bytes_max + 1 if bytes_max else -1)
+    except zstd.ZstdError as error:
         raise SegmentError(f"{path}: {error}") from error
+    if 0 < bytes_max < len(content):
+        raise SegmentError(f"{path}: a block has more than {bytes_max} bytes")
+    if not decompressor.eof:
+        raise SegmentError(f"{path}: a block is incomplete")
+    return content

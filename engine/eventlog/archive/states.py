@@ -11,13 +11,13 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from compression import zstd
 from pathlib import Path
 
 import msgspec
-import zstandard
 
 from engine.aggregates.decider import Decider, Event
-from engine.eventlog.archive.segment import Row
+from engine.eventlog.archive.segment import Row, compressed
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec, UnknownEventError
 from engine.eventlog.fingerprint import fingerprint_of
@@ -150,7 +150,7 @@ def save(
         "fingerprints": {decider.name: fingerprint_of(decider) for decider in deciders},
         "states": states,
     }
-    data = zstandard.ZstdCompressor(level=9, write_checksum=True).compress(encode(document))
+    data = compressed(encode(document), level=9)
     updated = msgspec.structs.replace(segment, states=hashlib.sha256(data).digest())
     temporary = folder / f"{updated.states_name}.new"
     temporary.write_bytes(data)
@@ -170,7 +170,7 @@ def read(archive: Archive, segment: SegmentEntry) -> Snapshot | None:
         packed = (archive.folder / segment.states_name).read_bytes()
         if not archive.recorded or hashlib.sha256(packed).digest() != segment.states:
             return None
-        snapshot = msgspec.msgpack.decode(zstandard.ZstdDecompressor().decompress(packed), type=Snapshot)
-    except OSError, ValueError, zstandard.ZstdError, msgspec.MsgspecError:
+        snapshot = msgspec.msgpack.decode(zstd.decompress(packed), type=Snapshot)
+    except OSError, ValueError, zstd.ZstdError, msgspec.MsgspecError:
         return None
     return snapshot if (snapshot.position, snapshot.chain_hash) == (segment.last, segment.chain_hash) else None

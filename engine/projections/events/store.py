@@ -10,11 +10,11 @@ rewritten as a whole, while this one only grows. All methods block.
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from compression import zstd
 from functools import lru_cache, partial
 from pathlib import Path
 
 import msgspec
-import zstandard
 from msgspec.structs import replace
 from sqlite_utils import Database
 
@@ -70,7 +70,7 @@ def _checked_messages(database: Database) -> Iterator[FeedMessage]:
     after = 0
     try:
         for row in database.query("SELECT last, last_ns, messages FROM packed ORDER BY last"):
-            messages = _PACK_DECODER.decode(zstandard.ZstdDecompressor().decompress(row["messages"]))
+            messages = _PACK_DECODER.decode(zstd.decompress(row["messages"]))
             if messages[-1].cursor != row["last"] or max(message.time_ns for message in messages) != row["last_ns"]:
                 raise sqlite3.DatabaseError(f"the messages up to {row['last']} are not at the expected position")
             yield from (message for message in messages if message.cursor > after)
@@ -82,7 +82,7 @@ def _checked_messages(database: Database) -> Iterator[FeedMessage]:
             if message.cursor != row["cursor"] or message.time_ns != row["time_ns"]:
                 raise sqlite3.DatabaseError(f"the message at {row['cursor']} is not at the expected position")
             yield message
-    except (zstandard.ZstdError, msgspec.MsgspecError, IndexError) as error:
+    except (zstd.ZstdError, msgspec.MsgspecError, IndexError) as error:
         raise sqlite3.DatabaseError(str(error)) from error
 
 
@@ -229,12 +229,12 @@ def _pack(messages: Sequence[FeedMessage]) -> dict[str, object]:
     return {
         "last": messages[-1].cursor,
         "last_ns": max(message.time_ns for message in messages),
-        "messages": zstandard.ZstdCompressor(level=PACK_LEVEL).compress(msgspec.msgpack.encode(messages)),
+        "messages": zstd.compress(msgspec.msgpack.encode(messages), PACK_LEVEL),
     }
 
 
 def _unpack(data: bytes) -> list[FeedMessage]:
     try:
-        return _PACK_DECODER.decode(zstandard.ZstdDecompressor().decompress(data))
-    except (zstandard.ZstdError, msgspec.MsgspecError) as error:
+        return _PACK_DECODER.decode(zstd.decompress(data))
+    except (zstd.ZstdError, msgspec.MsgspecError) as error:
         raise sqlite3.DatabaseError(f"packed messages cannot be read: {error}") from error

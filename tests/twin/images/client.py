@@ -6,10 +6,9 @@ import json
 import re
 import tarfile
 from collections.abc import Mapping
+from compression import zstd
 from typing import Any
 from urllib.parse import urlencode
-
-import zstandard
 
 from tests.support.engine import Daemon
 from tests.support.images import digest, layer_of
@@ -42,8 +41,8 @@ def _outcome(status: int, body: bytes) -> Outcome:
 def _files(archive: bytes) -> dict[str, bytes]:
     if archive.startswith(b"\x1f\x8b"):
         archive = gzip.decompress(archive)
-    elif archive.startswith(zstandard.FRAME_HEADER):
-        archive = zstandard.ZstdDecompressor().decompressobj().decompress(archive)
+    elif archive.startswith(b"\x28\xb5\x2f\xfd"):
+        archive = zstd.decompress(archive)
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
         return {entry.name: tar.extractfile(entry).read() for entry in tar if entry.isfile()}
 

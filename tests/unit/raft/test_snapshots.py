@@ -3,13 +3,13 @@
 import contextlib
 import random
 from collections.abc import Iterator
+from compression import zstd
 from pathlib import Path
 
 import msgspec
 import pytest
 import trio
 import trio.testing
-import zstandard
 
 from engine.eventlog import chain
 from engine.eventlog.archive import segment
@@ -158,12 +158,12 @@ def test_no_file_is_adopted_unless_it_has_the_expected_events(tmp_path: Path, mo
 
     def damaged(data: bytes) -> bytes:
         at = draw.randrange(2 * len(data))
-        return zstandard.compress(data[:at] + draw.randbytes(1) + data[at + 1 :] if at < len(data) else data)
+        return zstd.compress(data[:at] + draw.randbytes(1) + data[at + 1 :] if at < len(data) else data)
 
     monkeypatch.setattr("os.fsync", lambda _: None)
     for _ in range(1500):
         with monkeypatch.context() as patched:
-            patched.setattr(segment, "_compressed", damaged)
+            patched.setattr(segment, "compressed", damaged)
             path.write_bytes(segment.encode(commits, chain.GENESIS)[0])
         with contextlib.suppress(segment.SegmentError):
             archive.use([segments.adopt(archive, path, 0, 3, seals)])

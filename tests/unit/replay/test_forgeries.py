@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,6 @@ import msgspec
 import pytest
 import trio
 import trio.testing
-import zstandard
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.system.segment import RecordSegment, SegmentChange
@@ -228,9 +228,9 @@ def test_a_row_of_the_manifest_can_be_neither_removed_nor_added(log: Path) -> No
 
 def forged_states(directory: Path, segment: SegmentEntry) -> bytes:
     """Return a snapshot in which the container has another name."""
-    data = zstandard.ZstdDecompressor().decompress((directory / FOLDER / segment.states_name).read_bytes())
+    data = zstd.decompress((directory / FOLDER / segment.states_name).read_bytes())
     assert b"web" in data
-    return zstandard.ZstdCompressor(write_checksum=True).compress(data.replace(b"\xa3web", b"\xa3bad"))
+    return zstd.compress(data.replace(b"\xa3web", b"\xa3bad"))
 
 
 def names_at(directory: Path, position: int, capsys: pytest.CaptureFixture[str]) -> str:

@@ -45,7 +45,7 @@ _PACKAGE = "engine.drivers.linux.storage.tasks"
 ENTER_CONTAINER = f"{_PACKAGE}.container_root:enter"
 _SPILLING = ("sqlite3",)
 """A task whose tables may spill to disk also gets a directory for them."""
-_CODECS = ("bz2", "isal.igzip", "lzma", "zstandard")
+_CODECS = ("bz2", "compression.zstd", "isal.igzip", "lzma")
 _PATTERNS = ("engine.formats.llb.ignore",)
 
 

@@ -103,9 +103,9 @@ def _compressor(codec: str, level: int | None) -> Any:
     if codec == "uncompressed":
         return None
     if codec == "zstd":
-        import zstandard  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
+        from compression import zstd  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-        return zstandard.ZstdCompressor(level=level or 3).compressobj()
+        return zstd.ZstdCompressor(level=level or 3)
     if level is not None:
         # isal has only the lowest levels.
 
