@@ -33,7 +33,7 @@ from tests.support.images import busybox_image, link_layer
 from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody, parents
 from tests.support.servers import loop_io
-from tests.support.servers.fork_server import PYTHON, ForkedProcess, ForkServer
+from tests.support.servers.fork_server import PYTHON_OPTIONS, ForkedProcess, ForkServer
 from tests.support.servers.recording_runc import IS_DEFAULT_RUNTIME, RecordingRunc
 from tests.support.servers.registry import tool
 
@@ -43,6 +43,12 @@ POLL_MIN_S = 0.02
 POLL_MAX_S = 0.3
 
 ROOT = Path(__file__).parents[2]
+
+
+def python_of(source: Path) -> str:
+    """Return the interpreter for a source tree. That of a release has its own, with the libraries of its time."""
+    own = source / ".venv/bin/python"
+    return str(own) if source != ROOT and own.exists() else sys.executable
 
 
 def is_stall(line: str) -> bool:
@@ -280,7 +286,7 @@ class Engine(Daemon):
             *((f"--add-runtime=runc={self.runc.path}", "--default-runtime=runc") if self.runc else ()),
             "-H", f"unix://{self.socket}", "--data-root", str(self.root / "data"),
             "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"),
-            "--deployment-observation=0",  # The former name of an option, which the engine of 0.7 knows too.
+            *(("--upgrade-observation=0",) if self.source == ROOT else ()),  # Not every release has this option.
             *self.flags,
         ]  # fmt: skip
 
@@ -307,7 +313,7 @@ class Engine(Daemon):
             if self.uses_forks and self.source == ROOT:
                 server = ForkServer.with_imports(*self.imports)
                 return server.start(self.module, self.arguments, prefix=prefix, **options)
-            command = [*prefix, *PYTHON, "-m", self.module, *self.arguments]
+            command = [*prefix, python_of(self.source), *PYTHON_OPTIONS, "-m", self.module, *self.arguments]
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, **options)
 
     @property
@@ -322,8 +328,11 @@ class Engine(Daemon):
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def replay(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run `replay` on this engine's log."""
-        return run_replay("--log", str(self.data_root / "events.db"), *arguments)
+        """Run the `replay` of this engine's source tree on its log."""
+        arguments = ("--log", str(self.data_root / "events.db"), *arguments)
+        if self.source == ROOT:
+            return run_replay(*arguments)
+        return _run("env", f"--chdir={self.source}", python_of(self.source), "-m", "replay", *arguments, check=False)
 
     def close(self) -> None:
         """Remove every container, end engine and supervisor, delete the namespace."""

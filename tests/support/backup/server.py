@@ -60,8 +60,9 @@ class Server:
 
     def start(self, script: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            ["bash", "-eo", "pipefail", "-c", script], cwd=self.folder, env=self.environment, text=True,
+            [*self.engine.enter_host, "bash", "-eo", "pipefail", "-c", script], cwd=self.folder, env=self.environment,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+            text=True,
         )  # fmt: skip
 
     def finish(self, process: subprocess.Popen[str], code: int = 0) -> str:

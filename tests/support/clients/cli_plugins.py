@@ -1,10 +1,9 @@
 """Installs the engine's plugins of the docker CLI for an engine under test."""
 
-import sys
 import tomllib
 from pathlib import Path
 
-from tests.support.engine import ROOT, Engine
+from tests.support.engine import ROOT, Engine, python_of
 
 
 def install_cli_plugins(engine: Engine) -> None:
@@ -22,7 +21,7 @@ def write_cli_plugins(config: Path, source: Path = ROOT) -> None:
     for command, entry in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].items():
         if command.startswith("docker-"):
             module, _, function = entry.partition(":")
-            start = f"#!{sys.executable}\nimport sys\nsys.path.insert(0, {str(source)!r})\n"
+            start = f"#!{python_of(source)}\nimport sys\nsys.path.insert(0, {str(source)!r})\n"
             program = f"{start}from {module} import {function}\nraise SystemExit({function}())\n"
             (folder / command).write_text(program)
             (folder / command).chmod(0o755)

@@ -28,7 +28,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, ClassVar
 
-PYTHON = (sys.executable, "-W", "error::DeprecationWarning")
+PYTHON_OPTIONS = ("-W", "error::DeprecationWarning")
+PYTHON = (sys.executable, *PYTHON_OPTIONS)
 NAMESPACES = ("net", "uts", "mnt")
 TITLE_BYTES = 4096
 REQUEST_BYTES_MAX = 1 << 17
