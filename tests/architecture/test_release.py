@@ -50,6 +50,13 @@ def test_every_release_has_left_a_data_root() -> None:
     assert releases == roots
 
 
+@pytest.mark.parametrize("part", ["disk", "backup"])
+def test_every_release_with_backups_of_a_host_has_left_its_disk_and_its_backup(part: str) -> None:
+    releases = re.findall(r"^## (\d+\.\d+\.\d+) ", CHANGELOG.read_text(), re.MULTILINE)
+    for release in releases[: releases.index("0.8.0") + 1]:
+        assert (ROOT / f"tests/e2e/daemon/hosts/{release}.{part}.tar.xz").exists()
+
+
 def test_the_changelog_is_short_enough_for_users() -> None:
     text = CHANGELOG.read_text()
     assert len(text.split()) <= 5000
