@@ -16,6 +16,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import msgspec
+lazy import trio
 
 from engine.aggregates.values.condition import Severity
 from engine.aggregates.values.drift import Outcome
@@ -25,6 +26,7 @@ from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
 from engine.config.rootless import systemd_command
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.printable import printable, printable_json
+lazy from engine.daemon import bootstrap
 
 SOCKET_NEXT_TO_DOCKER = "/run/ishmael.sock"
 """The socket of an installation on a host that has Docker (deploy/lifecycle)."""
@@ -98,11 +100,6 @@ def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     if is_named_by_socket or (not config.userns_remap and _is_engine_running(config)):
         return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
     reexec_if_rootless(config, read_only=not repair)
-    # Imported late: asking a running engine needs neither, and a rootless command would import them twice.
-    import trio
-
-    from engine.daemon import bootstrap
-
     if config.userns_remap and _is_engine_running(bootstrap.remapped(config)[0]):
         return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
     return trio.run(bootstrap.examine, config, repair, confirmed), (_not_running(),)
@@ -139,8 +136,6 @@ def _is_engine_running(config: DaemonConfig) -> bool:
         return _is_locked(f"{data_root}/lock")
     except FileNotFoundError as error:
         if os.geteuid() == 0:
-            from engine.daemon import bootstrap
-
             bootstrap.check_requirements(config)  # This may be why no engine has started.
         raise ConfigError(f"{data_root} is not the data root of an engine: specify it with --data-root") from error
     except PermissionError as error:

@@ -1,6 +1,7 @@
 """The command `ishmaeld`: makes a DaemonConfig from flags and file, then runs the engine under trio.
 
-bootstrap.py runs the engine. This module prints the reason if the start fails.
+bootstrap.py runs the engine. This module prints the reason if the start fails. Its imports are lazy where only some
+commands need them: `--version` and `--validate` load neither trio nor the engine.
 """
 
 import argparse
@@ -9,6 +10,8 @@ import gc
 import logging
 import sys
 from collections.abc import Callable, Sequence
+
+lazy import trio
 
 from engine.cli import subcommands
 from engine.cli.reexec import reexec_if_rootless
@@ -19,6 +22,12 @@ from engine.daemon.listeners import check_hosts
 from engine.daemon.pidfile import pidfile
 from engine.lib.printable import JsonFormatter, LineFormatter, printable
 from engine.version import ENGINE_VERSION
+lazy from engine.api.authorization.gate import check_rules
+lazy from engine.api.http.tls import TlsTerminator
+lazy from engine.api.restricted.grants import check_sockets
+lazy from engine.cli import doctor, erase_keys, finish_upgrade, maintenance, webhook_check
+lazy from engine.daemon import bootstrap
+lazy from engine.daemon.systemd import service_flags
 
 logger = logging.getLogger("ishmael")
 _ABOUT_SERVICE = ("dry-run", "migrate", "migrate-back")
@@ -37,8 +46,6 @@ def _parse(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Nam
     arguments = parser.parse_args(argv)
     is_about_service = getattr(arguments, "validate", False) or getattr(arguments, "command", "") in _ABOUT_SERVICE
     if is_about_service and not options.names_an_engine(arguments):
-        from engine.daemon.systemd import service_flags
-
         return parser.parse_args([*argv, *service_flags()])
     return arguments
 
@@ -71,30 +78,20 @@ def _run_engine(arguments: argparse.Namespace) -> int:
 
 
 def _run_subcommand(arguments: argparse.Namespace) -> int:
-    """Import the module of a subcommand, and run it. The engine's start needs none of these modules."""
+    """Run a subcommand, and return the exit status."""
     if arguments.command == "doctor":
-        from engine.cli import doctor
-
         return doctor.run(arguments)
     if arguments.command == "erase":
-        from engine.cli import erase_keys
-
         return erase_keys.run(arguments)
     try:
         config = options.load(arguments)
         if arguments.command == "finish-upgrade":
-            from engine.cli import finish_upgrade
-
             finish_upgrade.run(arguments, config)
             return 0
         if arguments.command == "test-webhook":
-            from engine.cli import webhook_check
-
             webhook_check.run(arguments.name, config)
             return 0
         reexec_if_rootless(config, read_only=arguments.command == "dry-run")
-        from engine.cli import maintenance
-
         if arguments.command == "dry-run":
             _check_access(config)
         maintenance.run(arguments, config)
@@ -111,16 +108,10 @@ def _check_access(config: DaemonConfig) -> None:
     """Raise ConfigError for invalid addresses, certificates, rules or sockets. An engine's start checks them itself."""
     check_hosts(config)
     if config.tls:
-        from engine.api.http.tls import TlsTerminator
-
         TlsTerminator(config).load()
     if config.authorization_rules:
-        from engine.api.authorization.gate import check_rules
-
         check_rules(config.authorization_rules)
     if config.sockets:
-        from engine.api.restricted.grants import check_sockets
-
         check_sockets(config.sockets)
 
 
@@ -139,9 +130,5 @@ def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
     faulthandler.enable()
     # Imported modules stay in memory, so collecting garbage now would waste time. bootstrap enables it again.
     gc.disable()
-    import trio  # imported late: --version and --validate need neither trio nor the engine
-
-    from engine.daemon import bootstrap
-
     trio.run(bootstrap.run, config, reread)
     return 0

@@ -1,6 +1,7 @@
 """Entering the user namespace of a rootless engine, which every command does before it loads the engine."""
 
 from engine.config.daemon import DaemonConfig
+lazy from engine.drivers.linux.host.rootless import enter
 
 
 def reexec_if_rootless(config: DaemonConfig, *, read_only: bool = False) -> None:
@@ -12,6 +13,4 @@ def reexec_if_rootless(config: DaemonConfig, *, read_only: bool = False) -> None
         ConfigError: The namespace cannot be entered.
     """
     if config.rootless:
-        from engine.drivers.linux.host.rootless import enter
-
         enter(config.exec_root, read_only=read_only)

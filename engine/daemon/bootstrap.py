@@ -1,7 +1,7 @@
 """The composition root: the only module that names concrete drivers.
 
 It chooses the drivers, and the order in which roots, sockets and the engine are opened. Large parts that many engines
-never use are imported here, inside functions, and handed on as factories. daemon/engine.py builds an engine from the
+never use are imported lazily here, and handed on as factories. daemon/engine.py builds an engine from the
 drivers, daemon/process.py handles signals, and daemon/host_facts.py reads the host.
 """
 
@@ -105,15 +105,21 @@ from engine.operations.refusals import Refusals
 from engine.planning.host_profile import HostProfile
 from engine.reactors.recovery.strays import kill_and_wait
 from engine.version import ENGINE_VERSION
+lazy from engine.api.http.tls import TlsTerminator
+lazy from engine.api.restricted.grants import check_sockets
+lazy from engine.api.restricted.guard import LIMITS, Guard
+lazy from engine.daemon.monitoring.metrics import Metrics
+lazy from engine.daemon.monitoring.traces import Tracer
+lazy from engine.drivers.interfaces.swarm import SwarmDrivers
+lazy from engine.drivers.linux.dockerfiles.driver import SandboxedDockerfiles
+lazy from engine.drivers.linux.volume.csi import CsiStorage
+lazy from engine.drivers.linux.volume.memory_files import LinuxMemoryFiles
+lazy from engine.drivers.plugins.nri import HostNriPlugins
+lazy from engine.swarm.node.membership import Membership
 
 if TYPE_CHECKING:
-    from engine.api.http.tls import TlsTerminator
     from engine.builder.facade import Builder
-    from engine.daemon.monitoring.metrics import Metrics
-    from engine.daemon.monitoring.traces import Tracer
     from engine.drivers.interfaces.nri import NriPlugins
-    from engine.drivers.interfaces.swarm import SwarmDrivers
-    from engine.swarm.node.membership import Membership
 
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
@@ -192,8 +198,6 @@ async def _stop_containers_unless_they_stay(engine: Engine, signals: AsyncIterat
 def _check_restricted_sockets(config: DaemonConfig) -> None:
     """Raise ConfigError if an entry of `config.sockets` has invalid actions."""
     if config.sockets:
-        from engine.api.restricted.grants import check_sockets
-
         check_sockets(config.sockets)
 
 
@@ -211,8 +215,6 @@ async def _serve_restricted(engine: Engine, sockets: Sequence[socket.socket], nu
     """Start to serve `config.sockets`. Together, their connections get at most an eighth of the descriptors."""
     if not sockets:
         return
-    from engine.api.restricted.guard import LIMITS, Guard
-
     share = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (8 * len(sockets))
     limits = replace(LIMITS, connections=min(LIMITS.connections, share))
     for entry, sock in zip(engine.config.sockets, sockets, strict=True):
@@ -253,7 +255,7 @@ async def _serve(
         await nursery.start(serve, engine.app, sockets)
         await _serve_restricted(engine, restricted, nursery)
         if metrics:
-            metrics_app = engine.metrics_app(_load_metrics())
+            metrics_app = engine.metrics_app(Metrics)
             # Other hosts may know this one by any name. On loopback, a foreign name is that of a web page.
             metrics_app.any_host_name = not any(ip_address(sock.getsockname()[0]).is_loopback for sock in metrics)
             await nursery.start(_serve_readers, metrics_app, metrics)
@@ -273,7 +275,7 @@ async def _serve(
 
 async def _serve_collectors(engine: Engine) -> None:
     listener = await engine.wait_for_metrics_plugin()
-    await _serve_readers(engine.metrics_app(_load_metrics()), [listener])
+    await _serve_readers(engine.metrics_app(Metrics), [listener])
 
 
 def _prepare(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
@@ -294,8 +296,6 @@ def _prepare_cgroups(config: DaemonConfig) -> None:
 def _load_tls(config: DaemonConfig) -> TlsTerminator | None:
     if not config.tls:
         return None
-    from engine.api.http.tls import TlsTerminator
-
     tls = TlsTerminator(config)
     tls.load()
     return tls
@@ -411,7 +411,7 @@ async def _open_engine(
             _host_profile(config, host, id_map),
             clock,
             entropy,
-            Loaders(builder=_load_builder, swarm=_load_swarm, tracer=_load_tracer),
+            Loaders(builder=_load_builder, swarm=lambda: Membership, tracer=lambda: Tracer),
         )
 
 
@@ -551,49 +551,25 @@ def _snapshot_files(config: DaemonConfig, id_map: IdMap | None, storage: LinuxSt
 def _swarm_drivers(
     config: DaemonConfig, networking: LinuxNetworking, plugins: HostPlugins, id_map: IdMap | None
 ) -> SwarmDrivers:
-    from engine.drivers.interfaces.swarm import SwarmDrivers
-    from engine.drivers.linux.volume.csi import CsiStorage
-    from engine.drivers.linux.volume.memory_files import LinuxMemoryFiles
-
     return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, id_map), CsiStorage(plugins))
 
 
 def _dockerfiles(storage: LinuxStorage) -> Dockerfiles:
-    from engine.drivers.linux.dockerfiles.driver import SandboxedDockerfiles
-
     return SandboxedDockerfiles(storage.workers.launcher)
 
 
 def _nri_plugins() -> NriPlugins:
-    from engine.drivers.plugins.nri import HostNriPlugins
-
     return HostNriPlugins(ENGINE_VERSION)
 
 
 def _load_builder() -> type[Builder]:
-    """Import the builder. Many engines never build, so this waits for the first request that needs it."""
-    from engine.builder.facade import Builder
+    """Import the builder, at the first request that needs it.
+
+    This runs in a thread. A lazy import would hold the interpreter's import lock, and so could stall the event loop.
+    """
+    from engine.builder.facade import Builder  # noqa: PLC0415
 
     return Builder
-
-
-def _load_swarm() -> type[Membership]:
-    """Import the swarm, with Raft and the certificates. Only a node that is or becomes a member needs them."""
-    from engine.swarm.node.membership import Membership
-
-    return Membership
-
-
-def _load_metrics() -> type[Metrics]:
-    from engine.daemon.monitoring.metrics import Metrics
-
-    return Metrics
-
-
-def _load_tracer() -> type[Tracer]:
-    from engine.daemon.monitoring.traces import Tracer
-
-    return Tracer
 
 
 def _runtime(

@@ -24,7 +24,8 @@ _PACKAGE_PARENT = Path(engine.__file__).parents[1]
 _FOLLOWED = ("engine.aggregates", "engine.lib.gocompat", "engine.projections")
 _ALWAYS = ("engine.eventlog.codec", "engine.eventlog.upcasters")
 _IMPORT = re.compile(
-    rb"\n[ \t]*(?:from[ \t]+(engine[\w.]*)[ \t]+import[ \t]+(\([^)]*\)|[^\n]*)|import[ \t]+(engine[\w.]*))"
+    rb"\n[ \t]*(?:lazy[ \t]+)?"
+    rb"(?:from[ \t]+(engine[\w.]*)[ \t]+import[ \t]+(\([^)]*\)|[^\n]*)|import[ \t]+(engine[\w.]*))"
 )
 _NAME = re.compile(rb"(\w+)(?:[ \t]+as[ \t]+\w+)?")
 
@@ -69,7 +70,7 @@ def _digest(file: Path) -> bytes:
 
 @functools.cache
 def _imported_files(file: Path) -> tuple[Path, ...]:
-    """Return the followed modules that a file imports anywhere."""
+    """Return the followed modules that a file imports anywhere, also lazily."""
     modules: set[str] = set()
     for from_module, names, imported_module in _IMPORT.findall(b"\n" + file.read_bytes()):
         module = (from_module or imported_module).decode()

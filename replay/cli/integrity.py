@@ -25,6 +25,8 @@ from replay.output.to_plain import plain
 from replay.verify import signed_heads
 from replay.verify.peer_log import compare
 from replay.verify.signed_heads import Head, HeadError
+lazy from replay.verify.backup import backup  # it would add a third to the start of other commands
+lazy from replay.verify.hash_chain import verify  # it would add a third to the start of other commands
 
 if TYPE_CHECKING:
     from replay.verify.hash_chain import Verification
@@ -67,8 +69,6 @@ def add(commands: Commands) -> None:
 
 
 def _check(path: Path, expected: list[Head]) -> Verification:
-    from replay.verify.hash_chain import verify  # noqa: PLC0415 - it would add a third to the start of other commands
-
     views = path.with_name("views.db")
     seals = [(head.position, head.seal) for head in expected]
     processors = len(os.sched_getaffinity(0))
@@ -133,8 +133,6 @@ def _compare(arguments: argparse.Namespace, path: Path, other: Path, *, is_intac
 
 
 def _backup(arguments: argparse.Namespace) -> int:
-    from replay.verify.backup import backup  # noqa: PLC0415 - it would add a third to the start of other commands
-
     processors = len(os.sched_getaffinity(0))
     swarm_log = log_set.swarm_log_of(arguments.path)
     rewound_log = swarm_log or arguments.path

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+lazy import sqlite_utils  # it would add a sixth to the start of other commands
 
 from engine.aggregates.decider import Recorded
 from replay.log.reader import LogReader
@@ -124,8 +125,6 @@ def _copy(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange]) -> None:
-    import sqlite_utils  # noqa: PLC0415 - it would add a sixth to the start of other commands
-
     database = sqlite_utils.Database(connection)
     collector = RowCollector()
     try:

@@ -9,6 +9,8 @@ import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+lazy import multiprocessing  # loading it takes longer than checking a short archive
+lazy from concurrent.futures import ProcessPoolExecutor
 
 import msgspec
 
@@ -64,9 +66,6 @@ def walk(archive: Archive, find: Find, *, head_positions: frozenset[int], proces
     if parts == 1:
         walked = [work(segments, chain.GENESIS)]
     else:
-        import multiprocessing  # noqa: PLC0415 - loading it takes longer than checking a short archive
-        from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415 - as above
-
         with ProcessPoolExecutor(parts, mp_context=multiprocessing.get_context("fork")) as pool:
             walked = list(pool.map(work, shares, seals))
     for part in walked:

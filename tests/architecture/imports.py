@@ -1,6 +1,7 @@
 """The import graph of the packages, read from their sources.
 
-Includes imports at the top of a module (also in classes, `if`, `try`). Excludes `if TYPE_CHECKING` and functions.
+Includes imports at the top of a module (also in classes, `if`, `try`). Excludes lazy imports, `if TYPE_CHECKING` and
+functions.
 """
 
 import ast
@@ -51,7 +52,7 @@ def _base(node: ast.ImportFrom, package: str) -> str:
 def _loaded(tree: ast.AST) -> Iterator[ast.AST]:
     """Return the statements that run when the module is loaded."""
     for node in ast.iter_child_nodes(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.expr):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.expr) or getattr(node, "is_lazy", False):
             continue
         if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             for branch in node.orelse:

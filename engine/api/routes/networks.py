@@ -17,6 +17,7 @@ from engine.operations.container.connections import ContainerConnections
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.planning.network.requests import CreateNetworkBody, IPAMConfigBody
 from engine.projections.views import Views
+lazy from engine.api.serializers import swarm_networks  # only the nodes of a swarm load it
 
 LIST_WITHOUT_CONTAINERS_SINCE = (1, 28)
 ENABLE_IPV4_SINCE = (1, 48)
@@ -81,8 +82,6 @@ def blueprint(networks: NetworkOperations, connections: ContainerConnections, vi
         state = await networks.find(name, query.text("scope"))
         if not state.settings.of_swarm:
             return json_response(inspection(state))
-        from engine.api.serializers import swarm_networks  # noqa: PLC0415 - only the nodes of a swarm load it
-
         key = state.network_id
         verbose = query.flag("verbose")
         if (swarm := await networks.swarm_networks()) is not None:

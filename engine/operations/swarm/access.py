@@ -5,7 +5,6 @@ swarm's aggregates and planners.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -19,11 +18,9 @@ from engine.planning.swarm.membership import PREPARING, SwarmStatus
 from engine.reactors.image.registry_queries import RegistryQueries
 from engine.reactors.network.planning import NetworkPlanning
 from engine.reactors.retention import RetentionPolicy
-
-if TYPE_CHECKING:
-    from engine.operations.swarm.networks import SwarmNetworks
-    from engine.operations.swarm.services import ServiceOperations
-    from engine.operations.swarm.volumes import ClusterVolumes
+lazy from engine.operations.swarm.networks import SwarmNetworks
+lazy from engine.operations.swarm.services import ServiceOperations
+lazy from engine.operations.swarm.volumes import ClusterVolumes
 
 STACK_LABEL = "com.docker.stack.namespace"
 
@@ -116,20 +113,14 @@ class SwarmAccess:
     async def networks(self) -> SwarmNetworks:
         """Return the operations on the swarm's networks. Raises Rejected unless this node is a working manager."""
         manager = await self.manager()
-        from engine.operations.swarm.networks import SwarmNetworks  # noqa: PLC0415 - only a manager loads the swarm
-
         return SwarmNetworks(self._store, self._require_backend().network_planning, manager)
 
     async def volumes(self) -> ClusterVolumes:
         """Return the operations on cluster volumes. Raises Rejected unless this node is a working manager."""
         manager = await self.manager()
-        from engine.operations.swarm.volumes import ClusterVolumes  # noqa: PLC0415 - only a manager loads the swarm
-
         return ClusterVolumes(self._store, self._require_backend().csi_plugins, manager)
 
     async def services(self) -> ServiceOperations:
         """Return the operations on services and tasks. Raises Rejected unless this node is a working manager."""
         manager = await self.manager()
-        from engine.operations.swarm.services import ServiceOperations  # noqa: PLC0415 - only a manager loads the swarm
-
         return ServiceOperations(self._store, self._require_backend().registry_queries, manager)

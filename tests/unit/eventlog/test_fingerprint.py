@@ -1,9 +1,11 @@
 """Derived state is used only with the code that computed it; other code does not matter."""
 
+from pathlib import Path
+
 import pytest
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.eventlog.fingerprint import files_of
+from engine.eventlog.fingerprint import _imported_files, files_of
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.images import Images
@@ -31,6 +33,20 @@ def test_changing_decision_rules_does_not_invalidate_state_snapshots() -> None:
 
 def test_changing_an_upcaster_invalidates_all_snapshots() -> None:
     assert all({"eventlog/codec.py", "eventlog/upcasters.py"} <= names(fold) for fold in FOLDS)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "lazy import engine.aggregates.timer",
+        "lazy from engine.aggregates import timer",
+        "lazy from engine.aggregates.timer import (\n    DECIDER,\n)",
+        '__lazy_modules__ = ["engine.aggregates.timer"]\nimport engine.aggregates.timer',
+    ],
+)
+def test_a_lazy_import_is_followed(tmp_path: Path, statement: str) -> None:
+    (tmp_path / "fold.py").write_text(statement)
+    assert modules()["engine.aggregates.timer"] in _imported_files(tmp_path / "fold.py")
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from engine.operations.prune import is_dry_run, matches_label_filters, record_pr
 from engine.planning.builder.cache_policy import AGES, Prune, terms_of
 from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
 from engine.reactors.retention import RetentionPolicy
+lazy from engine.formats.dockerfile.git import parse_git  # an engine that never builds loads no frontend
 
 if TYPE_CHECKING:
     from engine.builder.facade import Builder
@@ -179,8 +180,6 @@ def _parse_build(query: Query, request: EngineRequest, host_platform: Platform) 
 
 def _remote(address: str) -> str:
     """Check the address of a context: empty, of a repository, or a URL."""
-    from engine.formats.dockerfile.git import parse_git  # noqa: PLC0415 - an engine that never builds loads no frontend
-
     if address and not address.startswith(("http://", "https://")) and parse_git(address) is None:
         raise Rejected(Reason.INVALID, f"remoteURL ({address}) could not be recognized as URL")
     return address

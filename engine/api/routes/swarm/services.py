@@ -25,9 +25,9 @@ from engine.lib.clock import Clock
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.swarm.registry_options import RegistryOptions
+lazy from engine.api.serializers.services import ServiceSerializer  # only a manager loads the swarm
 
 if TYPE_CHECKING:
-    from engine.api.serializers.services import ServiceSerializer
     from engine.operations.swarm.services import ServiceOperations
 
 ERROR_STREAM = 3
@@ -124,8 +124,6 @@ def blueprint(swarm: SwarmAccess, clock: Clock, nursery: trio.Nursery) -> Bluepr
 
 
 def _serializer(services: ServiceOperations) -> ServiceSerializer:
-    from engine.api.serializers.services import ServiceSerializer  # noqa: PLC0415 - only a manager loads the swarm
-
     return ServiceSerializer(services.manager.views, services.manager.open)
 
 

@@ -174,7 +174,8 @@ def _check_no_account(uid: int) -> None:
 
 
 _ENTER = (
-    "import ctypes, os, sys; libc = ctypes.CDLL(None, use_errno=True); "
+    "import sys; sys.set_lazy_imports_filter(lambda *_: False); "
+    "import ctypes, os; libc = ctypes.CDLL(None, use_errno=True); "
     "fd = os.open(f'/proc/{sys.argv[1]}/ns/user', os.O_RDONLY); "
     f"libc.setns(fd, {kernel.CLONE_NEWUSER}) or libc.unshare({kernel.CLONE_NEWNET}) or print('made', flush=True); "
     "sys.stdin.read()"

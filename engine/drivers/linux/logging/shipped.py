@@ -23,7 +23,8 @@ WINDOW_BYTES = 1 << 20
 _VARIABLES = r"(?i)(AWS|GOOGLE|GCE|CLOUDSDK|SPLUNK|SSL_CERT|REQUESTS)_\w+|\w+_proxy|HOME|PATH"
 _DEFAULT_CREDENTIALS = ("~/.aws", "~/.config/gcloud/application_default_credentials.json")
 _BOOT = (
-    "import os,sys; os.fork() and os._exit(0); os.setsid(); sys.path[:0] = sys.argv[1].split(':');"
+    "import sys; sys.set_lazy_imports_filter(lambda *_: False);"
+    "import os; os.fork() and os._exit(0); os.setsid(); sys.path[:0] = sys.argv[1].split(':');"
     "from engine.drivers.linux.logging.shipper.server import main; main(sys.argv[-1], sys.argv[2:-1])"
 )
 

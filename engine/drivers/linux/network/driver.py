@@ -16,6 +16,7 @@ from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.lib.concurrency.background import running_service
+lazy from engine.drivers.linux.network.overlay.overlays import LinuxOverlays  # only in a swarm
 
 if TYPE_CHECKING:
     from engine.drivers.interfaces.swarm import Overlays
@@ -52,8 +53,6 @@ class LinuxNetworking:
 
     def overlays(self) -> Overlays:
         """Load the driver that only a swarm node needs. Call it once."""
-        from engine.drivers.linux.network.overlay.overlays import LinuxOverlays  # noqa: PLC0415 - only in a swarm
-
         return LinuxOverlays(self._kernel)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

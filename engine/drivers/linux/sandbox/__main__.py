@@ -3,6 +3,7 @@
 import sys
 
 if __name__ == "__main__":
+    sys.set_lazy_imports_filter(lambda *_: False)  # Workers cannot import, and neither can the standard library.
     sys.path[:0] = sys.argv[1].split(":")
     from engine.drivers.linux.sandbox.cgroups import Hierarchies
     from engine.drivers.linux.sandbox.server import main

@@ -5,12 +5,17 @@ Its stdin has its build and the sandbox of the copier. The command returns 0 whe
 error it returns 1 with a message on stderr; 2 if it was killed before it could report.
 """
 
+import sys
+
+if __name__ == "__main__":
+    # Its children enter containers, where nothing may be imported. The standard library has lazy imports too.
+    sys.set_lazy_imports_filter(lambda *_: False)
+
 import faulthandler
 import fcntl
 import gc
 import os
 import socket
-import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -25,6 +25,7 @@ from engine.drivers.linux.volume.plugged import opened_on_host
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.rpc.messages import sorted_dict
 from engine.lib.rpc.proto import csi_pb2 as pb
+lazy from engine.drivers.plugins import csi_client  # HTTP/2 is needed only with CSI plugins
 
 CONTROLLER, NODE = "csicontroller", "csinode"
 STAGED, PUBLISHED = "/data/staged", "/data/published"
@@ -174,8 +175,6 @@ class CsiStorage:
 
 
 async def _call[M: Message](plugin: Plugin, method: str, request: Message, answer: type[M]) -> M:
-    from engine.drivers.plugins import csi_client  # noqa: PLC0415 - HTTP/2 is needed only with CSI plugins
-
     return await csi_client.call(plugin.address, method, request, answer)
 
 

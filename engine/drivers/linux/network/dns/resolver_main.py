@@ -5,6 +5,11 @@ its privileges before it reads a query, so the engine passes it the sockets of c
 an engine nor a sandbox to serve.
 """
 
+import sys
+
+if __name__ == "__main__":
+    sys.set_lazy_imports_filter(lambda *_: False)  # Nothing can be imported after the confinement.
+
 import contextlib
 import encodings.idna  # noqa: F401 - dnslib needs this codec, and nothing can be imported after the confinement
 import faulthandler
@@ -13,7 +18,6 @@ import os
 import resource
 import signal
 import socket
-import sys
 from pathlib import Path
 from typing import assert_never
 
