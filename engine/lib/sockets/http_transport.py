@@ -15,6 +15,7 @@ import httpx
 
 from engine.lib.sockets.http_backend import NetworkBackend, Subnet
 from engine.lib.sockets.proxy_rules import proxy_for
+from engine.lib.tls.contexts import client_context
 
 IDLE_CONNECTIONS_MAX = 4
 IDLE_S = 30.0
@@ -44,7 +45,7 @@ class HttpTransport(httpx.AsyncBaseTransport):
     """Pass this as `transport` to every `httpx.AsyncClient`.
 
     Args:
-        tls: The settings for servers. None for httpx's default.
+        tls: The settings for servers. None to trust the host's authorities.
         subnets: If there are any, direct connections go only to addresses in them.
         addresses: If there are any, direct connections go to them, and no name is looked up.
     """
@@ -53,7 +54,7 @@ class HttpTransport(httpx.AsyncBaseTransport):
         self, tls: ssl.SSLContext | None = None, subnets: Sequence[Subnet] = (), addresses: Sequence[str] = ()
     ) -> None:
         self._direct = NetworkBackend(subnets, addresses)
-        self._tls = tls or httpx.create_ssl_context()
+        self._tls = tls or client_context()
         self._pools: dict[str, httpcore.AsyncConnectionPool] = {}
         """The pools by the URL of the proxy; "" for direct connections."""
 
@@ -117,7 +118,7 @@ async def open_tunnel(proxy_url: str, host: str, port: int, timeout_s: float) ->
     headers = [(b"Host", target), *proxy.headers]
     url = httpcore.URL(scheme=proxy.url.scheme, host=proxy.url.host, port=proxy.url.port, target=target)
     timeouts = dict.fromkeys(("connect", "read", "write"), timeout_s)
-    connection = httpcore.AsyncHTTPConnection(url.origin, network_backend=NetworkBackend())
+    connection = httpcore.AsyncHTTPConnection(url.origin, proxy.ssl_context, network_backend=NetworkBackend())
     with _translated():
         response = await connection.handle_async_request(
             httpcore.Request("CONNECT", url, headers=headers, extensions={"timeout": timeouts})
@@ -137,7 +138,8 @@ def _proxy(url: str) -> httpcore.Proxy:
         raise httpx.ProxyError("the address of the proxy is invalid") from None
     if proxy.url.scheme not in ("http", "https"):
         raise httpx.ProxyError(f"a proxy with the scheme {proxy.url.scheme} is not supported")
-    return httpcore.Proxy(str(proxy.url), auth=proxy.raw_auth)
+    tls = client_context() if proxy.url.scheme == "https" else None
+    return httpcore.Proxy(str(proxy.url), auth=proxy.raw_auth, ssl_context=tls)
 
 
 @contextmanager

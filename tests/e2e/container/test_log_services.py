@@ -34,6 +34,7 @@ class InCloud(Engine):
             **super().process_environment,
             **authorities,
             **keys,
+            "GCE_METADATA_HOST": "127.0.0.1:1",
             "GOOGLE_APPLICATION_CREDENTIALS": f"{self.root}/account",
         }
 

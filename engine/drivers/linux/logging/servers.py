@@ -8,6 +8,7 @@ from typing import Any
 
 from engine.aggregates.values.logging.servers import LogServer
 from engine.lib.gocompat.units import binary_bytes
+from engine.lib.tls.authorities import authority_files
 
 LIMIT_BYTES = 256 << 10
 """In mode blocking, the container's output is not read while more than this is waiting."""
@@ -28,7 +29,9 @@ def server(
     address = address or LogServer(network=paths[0][0])
     if address.path:
         paths = ((address.network, address.path),)
-    tls_settings = {**NO_TLS, **(tls or {}), "name": address.host} if address.network == "tls" else None
+    tls_settings = None
+    if address.network == "tls":
+        tls_settings = {**NO_TLS, **(tls or {}), "name": address.host, "host_authorities": authority_files()}
     return {
         "network": address.network,
         "host": address.host,

@@ -1,11 +1,11 @@
 """The files of the host that a confined process needs to load code, look up names and check certificates."""
 
 import os
-import ssl
 import sys
 from collections.abc import Iterable
 
 from engine.drivers.linux.supervisor.confinement.plans import Mount
+from engine.lib.tls.authorities import authority_locations
 
 PROGRAM_DIRECTORIES = ("/bin", "/lib", "/lib64", "/nix/store", "/usr")
 SETTINGS = """
@@ -25,8 +25,7 @@ def interpreter_mounts(code: Iterable[str], files: Iterable[str] = ()) -> list[M
         files: Other absolute paths. Like all the rest, each keeps its path, and may be missing.
     """
     libraries = {*PROGRAM_DIRECTORIES, f"{sys.base_prefix}/lib", f"{sys.base_prefix}/{sys.platlibdir}", *code}
-    authorities = ssl.get_default_verify_paths()
-    settings = {*SETTINGS, "/etc/localtime", *filter(None, (authorities.cafile, authorities.capath)), *files}
+    settings = {*SETTINGS, "/etc/localtime", *authority_locations(), *files}
     mounts: list[Mount] = []
     for path in sorted(map(os.path.abspath, libraries | settings)):
         if not any(f"{path}/".startswith(f"{mount['target']}/") for mount in mounts):

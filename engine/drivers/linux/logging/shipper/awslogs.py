@@ -44,6 +44,7 @@ class CloudWatch(Destination):
         options = self._options
         session = self._session
         session.register_component("data_loader", _loader())
+        session.register("before-send", self._exchange)  # also for the clients that fetch credentials, such as STS
         region = options.get("awslogs-region") or os.environ.get("AWS_REGION")
         if not (region := region or InstanceMetadataRegionFetcher().retrieve_region()):
             raise DestinationError("cannot determine region for awslogs driver")
@@ -52,7 +53,6 @@ class CloudWatch(Destination):
             session.register_component("credential_provider", CredentialResolver([provider]))
         endpoint = options.get("awslogs-endpoint") or None
         self._client = session.create_client("logs", region, endpoint_url=endpoint, config=_CONFIG)
-        self._client.meta.events.register("before-send", self._exchange)
         if kind := options.get("awslogs-format"):
             self._client.meta.events.register(
                 "before-sign", lambda request, **_: request.headers.add_header("x-amzn-logs-format", kind)
@@ -63,7 +63,7 @@ class CloudWatch(Destination):
             raise DestinationError(f"failed to create Cloudwatch log stream: {error}") from error
 
     def _exchange(self, request: AWSPreparedRequest, **_: object) -> AWSResponse:
-        """Take the place of botocore's transport, which reads responses of any length."""
+        """Take the place of botocore's transport, which reads responses of any length and has its own authorities."""
         response, body = self._http.request(request.method, request.url, request.body, dict(request.headers))
         return AWSResponse(request.url, response.status_code, response.headers, SimpleNamespace(stream=lambda: [body]))
 

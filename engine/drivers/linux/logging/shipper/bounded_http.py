@@ -3,7 +3,9 @@
 import contextlib
 import functools
 import socket
+import ssl
 import threading
+import urllib.request
 from collections.abc import Mapping
 
 import httpcore
@@ -14,7 +16,7 @@ from engine.lib.printable import without_password
 from engine.lib.tls.contexts import client_context
 
 ANSWER_BYTES_MAX = 1 << 16
-_host_authorities = functools.cache(client_context)
+host_context = functools.cache(client_context)
 
 
 class BoundedHttp:
@@ -27,9 +29,10 @@ class BoundedHttp:
     """
 
     def __init__(self, authority: str | None = None, name: str | None = None, *, verifies: bool = True) -> None:
-        trusted = client_context(authority) if authority else _host_authorities()
+        trusted = client_context(authority) if authority else host_context()
         self._client = httpx.Client(
             verify=verifies and trusted,
+            mounts=_tls_proxies(verifies and trusted),
             timeout=httpx.Timeout(DEADLINE_S, connect=CONNECT_S),
             headers={"Accept-Encoding": "identity"},
         )
@@ -71,3 +74,15 @@ class BoundedHttp:
         if self._socket is not None:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
+
+
+def _tls_proxies(verify: ssl.SSLContext | bool) -> dict[str, httpx.BaseTransport]:
+    """Return transports for the environment's `https://` proxies, which httpx would check against its own list."""
+    proxies = urllib.request.getproxies()
+    if "*" in map(str.strip, proxies.get("no", "").split(",")):
+        return {}
+    return {
+        f"{scheme}://": httpx.HTTPTransport(verify, proxy=httpx.Proxy(url, ssl_context=host_context()))
+        for scheme in ("http", "https", "all")
+        if (url := proxies.get(scheme, "")).startswith("https://")
+    }

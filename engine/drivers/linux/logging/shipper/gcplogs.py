@@ -9,12 +9,13 @@ import json
 import os
 import time
 from collections.abc import Mapping, Sequence
-from typing import override
+from typing import Any, override
 
 import google.auth
 import httpx
 from google.auth.exceptions import GoogleAuthError
-from google.auth.transport.requests import AuthorizedSession
+from google.auth.transport.requests import AuthorizedSession, Request
+from requests import Session
 
 from engine.aggregates.values.logging.subject import LogSubject, attributes
 from engine.drivers.linux.logging.shipper.destination import (
@@ -24,12 +25,14 @@ from engine.drivers.linux.logging.shipper.destination import (
     DestinationError,
     LogRecord,
 )
+from engine.drivers.linux.logging.shipper.host_trust import trust_host
 from engine.lib.gocompat.json_fields import omit_empty
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 
 _SCOPE = "https://www.googleapis.com/auth/logging.write"
 _METADATA = {"project": "project/project-id", "zone": "instance/zone", "name": "instance/name", "id": "instance/id"}
 _METADATA_S = 30.0
+_TOKEN_RETRIES = 3
 _PING = {"textPayload": "ping", "timestamp": "1970-01-01T00:00:00Z", "insertId": "ping"}
 """Entries with the same time and id are stored once."""
 
@@ -66,9 +69,11 @@ class CloudLogging(Destination):
         if self._instance:
             self._resource = {"type": "gce_instance", "labels": {"instance_id": named["id"], "zone": named["zone"]}}
         try:
-            credentials, _ = google.auth.default(scopes=[_SCOPE])
+            for_tokens = Request(self._opened.enter_context(trust_host(Session(), _TOKEN_RETRIES)))
+            credentials, _ = google.auth.default(scopes=[_SCOPE], request=for_tokens)
             self._url = f"https://logging.{credentials.universe_domain}/v2/entries:write"
-            self._session = self._opened.enter_context(AuthorizedSession(credentials))
+            session = AuthorizedSession(credentials, auth_request=for_tokens)
+            self._session = self._opened.enter_context(trust_host(session))
             self._write("ping", [_PING])
         except (GoogleAuthError, OSError, DestinationError) as error:
             raise DestinationError(f"unable to connect or authenticate with Google Cloud Logging: {error}") from error
@@ -93,7 +98,7 @@ class CloudLogging(Destination):
 
     def _write(self, log: str, entries: Sequence[object]) -> None:
         place = {"logName": f"projects/{self._project}/logs/{log}", "resource": self._resource}
-        body = {**place, "entries": entries, "partialSuccess": True}
+        body: dict[str, Any] = {**place, "entries": entries, "partialSuccess": True}
         response = self._session.post(self._url, json=body, timeout=(CONNECT_S, DEADLINE_S))
         if response.status_code != 200:
             raise DestinationError(f"{response.status_code} {response.text}", response.status_code)

@@ -1,6 +1,7 @@
 """TLS for connections to log servers. `ssl` is imported only when it is needed, because it takes 3 MB.
 
-The settings (`tls`) are the server's `name`, `verify`, and the paths `ca`, `cert` and `key`, each "" for none.
+The settings (`tls`) are the server's `name`, `verify`, the paths `ca`, `cert` and `key`, each "" for none, and
+`host_authorities`, the paths of the files that the host trusts (engine/lib/tls/authorities.py).
 """
 
 import _thread
@@ -43,7 +44,11 @@ def context(tls: LogPlan) -> ssl.SSLContext:
         tls_context.verify_mode = ssl.CERT_NONE
     else:
         tls_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The given authority need not be a root.
-        tls_context.load_default_certs()
+        for path in tls["host_authorities"]:
+            try:
+                tls_context.load_verify_locations(path)
+            except OSError:  # It is damaged, or has been removed since the container started.
+                continue
         if tls["ca"]:
             tls_context.load_verify_locations(tls["ca"])
     if tls["cert"]:
