@@ -13,8 +13,6 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from scripts.pythons import PYTHONS
-
 RESULTS = "tests/trial_results.json"
 PAGE = "docs/reliability.md"
 OUTPUT = "tests/output/trials"
@@ -132,15 +130,8 @@ def _weight(result: Result) -> tuple[int, ...]:
 
 
 def read_trials(root: Path) -> dict[str, Any]:
-    """Return the tables of tests/trials.toml. A part with `{python}` in its name is repeated for each version."""
-    tables = tomllib.loads((root / "tests/trials.toml").read_text())
-    for table in tables.values():
-        table["parts"] = {
-            name.replace("{python}", python.replace(".", "-")): json.loads(json.dumps(part).replace("{python}", python))
-            for name, part in table["parts"].items()
-            for python in (PYTHONS if "{python}" in name else PYTHONS[:1])
-        }
-    return tables
+    """Return the tables of tests/trials.toml."""
+    return tomllib.loads((root / "tests/trials.toml").read_text())
 
 
 def page(root: Path) -> str:
