@@ -1,9 +1,13 @@
 # `make` lists the targets. They need Debian 12 or later, or Ubuntu 24.04 or later.
 
-# The version of .python-version if this machine has it, and otherwise the distribution's, which PACKAGES installs.
+# The version of .python-version if this machine has it, and otherwise the one of python.lock, which is then fetched.
 # Its real path, because the tests run it as other users, who may not be able to follow a link in a home folder.
 FIND_PYTHON := python$(file < .python-version) -c 'import ensurepip, os, sys; print(os.path.realpath(sys.executable))'
-PYTHON ?= $(shell $(FIND_PYTHON) 2>/dev/null || echo /usr/bin/python3)
+FETCHED_PYTHON := .tools/python/bin/python
+ifndef PYTHON
+PYTHON := $(shell $(FIND_PYTHON) 2>/dev/null || echo $(FETCHED_PYTHON))
+endif
+PYTHON_TO_FETCH := $(filter $(FETCHED_PYTHON),$(PYTHON))
 PREFIX ?= /usr/local
 # Only the command line names a trial. Some systems have NAME in the environment.
 NAME =
@@ -12,7 +16,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
-PACKAGES := python3-venv busybox-static curl netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
+PACKAGES := ca-certificates python3-venv busybox-static curl netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
 TEST_PACKAGES := bindfs dropbear-bin locales openssh-client strace xfsprogs xz-utils
 # Without bytecode, every worker and every helper process would compile the tests again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile $(PYTEST_FLAGS)
@@ -34,9 +38,9 @@ install: setup ## Install Ishmael as a service (root)
 uninstall: setup ## Remove that installation (root)
 	$(BIN)/python -m scripts.package uninstall --prefix $(PREFIX) --destdir "$(DESTDIR)"
 
-# FOR_PYTHON and FOR_ARCHITECTURE are those of the host that a package is for, if they are not this machine's.
+# FOR_ARCHITECTURE is that of the host that a package is for, if it is not this machine's.
 package: setup ## Build a Debian package and a wheel in dist/
-	$(BIN)/python -m scripts.package deb --python "$(FOR_PYTHON)" $(FOR_ARCHITECTURE:%=--architecture %)
+	$(BIN)/python -m scripts.package deb $(FOR_ARCHITECTURE:%=--architecture %)
 
 setup: $(SYSTEM) $(SETUP) $(VENV)/.compiled ## Install Debian packages, and Python packages into .venv
 
@@ -57,7 +61,7 @@ test-all: setup ## Run the checks and all tests (root, 30 to 50 minutes)
 	@$(MAKE) --no-print-directory --jobs --output-sync tools check collect
 	$(PYTEST) -n $(WORKERS) --durations-file=tests/output/durations-all.tsv
 
-trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=crash MINUTES=30
+trial: $(if $(NAME),setup,$(PYTHON_TO_FETCH)) ## List the long trials, or run one with NAME=crash MINUTES=30
 	@$(PYTHON) -m scripts.trial $(NAME)
 
 bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 25 minutes)
@@ -96,9 +100,20 @@ $(SYSTEM): Makefile
 	@scripts/install-packages.sh $(PACKAGES)
 	@touch $@
 
+# The distribution's Python runs the script that fetches it, with the one library that the script needs.
+$(FETCHED_PYTHON): python.lock | $(SYSTEM)
+	@echo "Python $(file < .python-version), into .tools/python"
+	@/usr/bin/python3 -m venv --clear .tools/bootstrap
+	@sed -n '/^py-rattler==/,/[^\\]$$/p' requirements.lock >.tools/bootstrap/requirements.lock
+	@.tools/bootstrap/bin/pip install -qq --disable-pip-version-check --require-hashes -r .tools/bootstrap/requirements.lock
+	@rm -rf .tools/python
+	@.tools/bootstrap/bin/python -m scripts.package.interpreter fetch .tools/python
+	@rm -rf .tools/bootstrap
+	@touch $@
+
 # With -qq pip prints only errors. Its warnings are about the machine's settings and do not help a new user.
 # The mode `compat` only adds this folder to the path; the other one installs an import hook.
-$(SETUP): requirements.lock pyproject.toml .python-version | $(SYSTEM)
+$(SETUP): requirements.lock pyproject.toml .python-version $(PYTHON_TO_FETCH) | $(SYSTEM)
 	@echo "Python packages, into $(VENV) (half a minute)"
 	@$(PYTHON) -m venv --clear $(VENV)
 	@$(BIN)/pip install -qq --disable-pip-version-check --require-hashes -r requirements.lock

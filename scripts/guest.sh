@@ -16,7 +16,7 @@ trap 'rm -rf "$pack"' EXIT
 unused=(--exclude=./build --exclude=./dist --exclude=./tests/output --exclude=./.venv/bin/ruff --exclude='mypy*'
   --exclude='*mypyc*' --exclude=site-packages/{pip,babel,grpc_tools,material,mkdocs})
 
-# The guest borrows this machine's programs, and its interpreter, because it may have another version of Python.
+# The guest borrows this machine's programs, and its interpreter, because it has an older Python.
 pack_for_amd64() {
   cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
   cp "$(command -v tini-static)" "$pack/docker-init"
@@ -31,19 +31,27 @@ pack_for_amd64() {
   tar -cPf "$pack/python.tar" --exclude=site-packages --exclude='config-3*' "$python" "$library"
 }
 
-# The guest has its own programs and Python 3.13, and gets the locked libraries for them.
+# The guest has its own programs. It gets the packages' interpreter, and the locked libraries for it.
 pack_for_arm64() {
-  python=/usr/bin/python3.13
-  libraries=$project/build/arm64/.venv/lib/python3.13/site-packages
-  if ! cmp -s requirements.lock build/arm64/installed; then
+  prefix=$project/build/arm64/python
+  python=$prefix/bin/python
+  libraries=$project/build/arm64/.venv/lib/python$(cat .python-version)/site-packages
+  if ! cat requirements.lock python.lock | cmp -s - build/arm64/installed; then
     rm -rf build/arm64
-    .venv/bin/python -c "from scripts.package import *; install_locked(ROOT / 'requirements.lock', Path('$libraries'), '3.13', 'arm64')"
+    .venv/bin/python -m scripts.package.interpreter fetch --architecture arm64 "$prefix"
+    .venv/bin/python - "$libraries" <<'END'
+import sys
+from pathlib import Path
+from scripts.package import interpreter, wheels
+wheels.install_locked(Path("requirements.lock"), Path(sys.argv[1]), interpreter.ARCHITECTURES["arm64"])
+END
     rm -rf "$libraries/bin"
     cp -r .venv/lib/*/site-packages/*ishmael* "$libraries"
-    cp requirements.lock build/arm64/installed
+    echo "home = $prefix/bin" >build/arm64/.venv/pyvenv.cfg
+    cat requirements.lock python.lock >build/arm64/installed
   fi
-  PYENV_VERSION=3.13 python3.13 -m compileall -q engine replay tests scripts "$libraries" >/dev/null ||
-    echo "no python3.13 has compiled the project, so the guest will" >&2
+  .venv/bin/python -m compileall -q engine replay tests scripts "$libraries" "$prefix/lib"
+  tar -cPf "$pack/python.tar" "$prefix"
   tar -cf "$pack/project.tar" "${unused[@]}" --exclude=./.venv/lib ./* ./.venv
   tar -rf "$pack/project.tar" "${unused[@]}" -C build/arm64 ./.venv
   ln -s /usr/bin/tini-static "$pack/docker-init"

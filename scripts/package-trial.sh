@@ -27,7 +27,7 @@ shop_layer() ( # Debian's nginx and Redis, with their libraries
 
 prepare() {
     rm -rf "$trial"
-    .venv/bin/python -m scripts.package deb --python 3.13 --version 1 2 --output "$trial"
+    .venv/bin/python -m scripts.package deb --version 1 2 --output "$trial"
     shop_layer
     .venv/bin/python - <<END
 from pathlib import Path

@@ -8,7 +8,7 @@ permissions:
   contents: read
 
 jobs:
-  # These only report, because they include hosts and versions of Python that are merely expected to work.
+  # These only report, because they include hosts that are merely expected to work.
   checks:
     uses: ./.github/workflows/checks.yml
 
@@ -42,22 +42,25 @@ jobs:
       - run: sudo make setup
       - name: Check the tag and write the release notes
         run: .venv/bin/python -m scripts.release_notes "$GITHUB_REF_NAME" > notes.md
-      - name: Build the wheel, a package for each Python and architecture, and the list of their contents
+      - name: Build the wheel, a package for each architecture, and the lists of their contents
         run: |
-          for python in $(python3 -m scripts.pythons | jq -r '.[]'); do
-            for architecture in amd64 arm64; do
-              sudo make package FOR_PYTHON="$python" FOR_ARCHITECTURE="$architecture"
-            done
+          for architecture in amd64 arm64; do
+            sudo make package FOR_ARCHITECTURE="$architecture"
           done
       - name: Attest where the files were built
         uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
         with:
           subject-path: dist/*
-      - name: Attest the contents of the packages
+      - name: Attest the contents of the package for amd64
         uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
         with:
-          subject-path: dist/*.deb
-          sbom-path: dist/sbom.cdx.json
+          subject-path: dist/*_amd64.deb
+          sbom-path: dist/sbom-amd64.cdx.json
+      - name: Attest the contents of the package for arm64
+        uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        with:
+          subject-path: dist/*_arm64.deb
+          sbom-path: dist/sbom-arm64.cdx.json
       - name: Publish
         run: |
           (cd dist && sha256sum -- *) > SHA256SUMS
@@ -94,7 +97,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Build ishmael:dind from the published package
         run: |
-          gh release download "$GITHUB_REF_NAME" --pattern '*py3.13_amd64.deb' --dir dist
+          gh release download "$GITHUB_REF_NAME" --pattern '*_amd64.deb' --dir dist
           scripts/fetch-clients.sh
           docker build -t ishmael:dind --build-context dist=dist --build-context clients=build/clients/bin \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" deploy/dind

@@ -1,12 +1,12 @@
 # An image that takes the place of docker:dind (docs/reference/sandboxes.md). In the root of the repository:
-#   make package FOR_PYTHON=3.13
+#   make package
 #   scripts/fetch-clients.sh
 #   docker build -t ishmael:dind --build-context dist=dist --build-context clients=build/clients/bin deploy/dind
 FROM debian:trixie-slim
 RUN --mount=from=dist,target=/dist \
     apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-        /dist/ishmael_*+py3.13_$(dpkg --print-architecture).deb ca-certificates git openssl tini \
+        /dist/ishmael_*+python*_$(dpkg --print-architecture).deb ca-certificates git openssl tini \
     && rm -rf /var/lib/apt/lists/* \
     # A volume that was meant for Docker's data keeps Ishmael's, too.
     && ln -s docker/ishmael /var/lib/ishmael \

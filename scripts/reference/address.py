@@ -20,19 +20,17 @@ Add the project's apt repository, and install the package. From then on, `apt up
 apt update && apt install ca-certificates curl
 curl -fsSL --create-dirs -o /etc/apt/keyrings/ishmael.asc {address}/apt/ishmael.asc
 chmod 755 /etc/apt/keyrings && chmod 644 /etc/apt/keyrings/ishmael.asc
-echo "deb [signed-by=/etc/apt/keyrings/ishmael.asc] {address}/apt $(. /etc/os-release; echo $VERSION_CODENAME) main" \\
+echo "deb [signed-by=/etc/apt/keyrings/ishmael.asc] {address}/apt stable main" \\
     > /etc/apt/sources.list.d/ishmael.list
 apt update && apt install ishmael
 ```
 
-When you upgrade the distribution, change its name in `ishmael.list` too.
 The page "Releases" of the source repository has the same packages as files.
 
 """
 _FROM_FILE = """
-Each release has Debian packages for `amd64` and `arm64`. Download the one for your distribution's Python from the
-repository's page "Releases": `py3.11` for Debian 12, `py3.12` for Ubuntu 24.04, `py3.13` for Debian 13, or `py3.14` for
-Ubuntu 26.04. Then install it:
+Each release has one Debian package for `amd64` and one for `arm64`, which serve all of these distributions.
+Download yours from the repository's page "Releases", and install it:
 
 <!-- not run: it changes the machine; `make trial NAME=guest PART=package` does this -->
 ```sh

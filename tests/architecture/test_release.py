@@ -2,14 +2,15 @@
 
 import json
 import re
+import subprocess
 from importlib import metadata
-from pathlib import Path
 
 import pytest
 
 from engine.version import ENGINE_VERSION
-from scripts.package import bill_of_materials, system_python
-from scripts.pythons import PYTHONS
+from scripts.package import interpreter
+from scripts.package.bill_of_materials import bill_of_materials
+from scripts.package.debian import PACKAGE_VERSION
 from scripts.reference.address import ADDRESS, GUIDE, install_guide
 from scripts.release_notes import CHANGELOG, release_notes
 from tests.architecture.imports import ROOT
@@ -25,14 +26,20 @@ def test_the_install_guide_has_the_address_of_the_project() -> None:
     assert "https://example.org/apt " in install_guide("https://example.org")
 
 
-def test_the_apt_repository_has_a_suite_for_each_python_of_a_distribution() -> None:
-    without_distribution = ["3.15"]
-    with_suite = re.findall(r"\w=(3\.\d+)", (ROOT / "scripts/apt-repository.sh").read_text())
-    assert with_suite + without_distribution == PYTHONS
+@pytest.mark.parametrize("former", ["0.8.0+py3.11", "0.8.0+py3.15"])
+def test_apt_takes_the_package_for_an_upgrade_of_those_without_an_interpreter(former: str) -> None:
+    assert subprocess.call(["dpkg", "--compare-versions", PACKAGE_VERSION, "gt", former]) == 0
 
 
-def test_a_package_is_by_default_for_a_python_that_the_system_has() -> None:
-    assert Path(f"/usr/bin/python{system_python()}").exists()
+def test_both_architectures_lock_the_same_release_of_the_projects_python() -> None:
+    (version,) = {
+        package.version
+        for architecture in interpreter.ARCHITECTURES.values()
+        for package in interpreter.locked_packages(architecture)
+        if package.name == "python"
+    }
+    assert version.startswith(f"{interpreter.VERSION}.")
+    assert "://" not in interpreter.LOCK.read_text()
 
 
 def test_the_steps_of_the_owner_fit_on_a_short_page() -> None:
@@ -63,14 +70,19 @@ def test_the_changelog_is_short_enough_for_users() -> None:
     assert max(len(section.splitlines()) for section in text.split("\n## ")) <= 80
 
 
-def test_the_page_of_what_is_supported_names_each_python() -> None:
+def test_the_page_of_what_is_supported_names_the_bundled_python() -> None:
     rows = (ROOT / "docs/reference/supported.md").read_text().partition("## Python")[2].partition("\n## ")[0]
-    assert sorted(set(re.findall(r"\b3\.\d\d\b", rows))) == PYTHONS
+    assert sorted(set(re.findall(r"\b3\.\d\d\b", rows))) == [interpreter.VERSION]
 
 
-def test_the_bill_of_materials_has_the_engines_libraries_and_no_tools() -> None:
-    purls = {component["purl"] for component in json.loads(bill_of_materials())["components"]}
+@pytest.mark.parametrize("architecture", interpreter.ARCHITECTURES.values(), ids=interpreter.ARCHITECTURES)
+def test_the_bill_of_materials_has_the_interpreter_and_libraries_and_no_tools(
+    architecture: interpreter.Architecture,
+) -> None:
+    purls = {component["purl"] for component in json.loads(bill_of_materials(architecture))["components"]}
     assert f"pkg:pypi/trio@{metadata.version('trio')}" in purls
+    bundled = {purl.partition("@")[0] for purl in purls if f"subdir={architecture.conda}&" in purl}
+    assert {"pkg:conda/python", "pkg:conda/openssl", "pkg:conda/libsqlite"} <= bundled
     assert not [purl for purl in purls if "pytest" in purl]
 
 

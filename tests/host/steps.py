@@ -13,9 +13,9 @@ MARKS = [pytest.mark.root, only_in_trial("host")]
 ENGINE = "docker version --format '{{.Server.Platform.Name}}'"
 
 
-def package(version: int) -> Path:
-    """Return one of the two packages that the trial has built."""
-    return next(ROOT.glob(f"dist/host/ishmael_{version}+*.deb"))
+def package(version: int | str) -> Path:
+    """Return one of the packages that the trial has built: 1, 2, or that with the real version."""
+    return next(ROOT.glob(f"dist/host/ishmael_{version}_*.deb"))
 
 
 def follow(host: SystemdHost, page: str, *sections: str, user: str = "root") -> None:

@@ -49,9 +49,9 @@ def test_apt_installs_the_engine_and_upgrades_it_while_containers_run(tmp_path: 
 
         deploy_site(host, key, tmp_path, 2)
         host.out("apt update; apt upgrade")
-        assert host.out("dpkg-query -Wf '${Version}' ishmael") == "2+py3.13"
+        assert host.out("dpkg-query -Wf '${Version}' ishmael") == "2"
         assert host.out(state).splitlines()[0] == container and engine not in host.out(state).splitlines()
-        assert "1+py3.13" in host.out("apt-cache madison ishmael")
+        assert host.out("apt-cache madison ishmael | cut -d '|' -f 2").split() == ["2", "1"]
 
         deploy_site(host, signing_key(tmp_path / "stranger"), tmp_path, 2)
         assert host.run("rm /var/lib/apt/lists/*InRelease; apt update").returncode != 0

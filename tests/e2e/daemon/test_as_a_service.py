@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import venv
 import zipfile
 from collections.abc import Iterator
 from ipaddress import ip_network
@@ -20,7 +21,7 @@ import trio
 
 from engine.aggregates.values.network.subnet import AddressPool, choose_subnet
 from engine.daemon.bootstrap import GRACE_S
-from scripts import package
+from scripts.package import installation, layout, wheels
 from tests.e2e.upgrades.releases import set_aside
 from tests.support.engine import COMMAND_S, ROOT, Engine, running_engine
 from tests.support.models.counter import CAUSE, Add, counters
@@ -173,17 +174,17 @@ def test_a_teardown_does_not_start_a_stopped_container(engine: Activated) -> Non
 @pytest.mark.slow
 def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Path) -> None:
     sources = [path for home in ("engine", "replay") for path in (ROOT / home).rglob("*.*") if path.suffix != ".pyc"]
-    with zipfile.ZipFile(package.build_wheel(tmp_path)) as wheel:
+    with zipfile.ZipFile(wheels.build_wheel(tmp_path)) as wheel:
         expected = {str(path.relative_to(ROOT)) for path in sources if path.suffix in (".py", ".json", ".js")}
         assert expected <= set(wheel.namelist())
-    assert "\ntrio==" in package.runtime_lock()
-    assert "\npytest==" not in package.runtime_lock()
-    package.lay_out_files(tmp_path / "opt", "/opt", package.system_python(), "1")
+    assert "\ntrio==" in wheels.runtime_lock()
+    assert "\npytest==" not in wheels.runtime_lock()
+    layout.lay_out_files(tmp_path / "opt", "/opt", "1")
     assert "ExecStart=/opt/bin/ishmaeld" in (tmp_path / "opt/lib/systemd/system/ishmael.service").read_text()
     assert (tmp_path / "opt/libexec/docker/cli-plugins/docker-why").readlink().parent == Path(
         "/opt/lib/ishmael/current/bin"
     )
-    package.uninstall("/opt", str(tmp_path))
+    installation.uninstall("/opt", str(tmp_path))
     assert all(path.is_dir() for path in (tmp_path / "opt").rglob("*"))
 
 
@@ -279,13 +280,15 @@ def main():
 @pytest.mark.slow
 def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
     """The engine imports the swarm and the builder late, and starts processes from its files all the time."""
-    home = tmp_path / package.HOME
+    home = tmp_path / layout.HOME
 
     def install(build: str, dry_run_status: int = 0) -> int:
-        for replaced in (tmp_path / package.UNPACKED, tmp_path / "bin", tmp_path / "libexec"):
+        for replaced in (tmp_path / layout.UNPACKED, tmp_path / "bin", tmp_path / "libexec"):
             shutil.rmtree(replaced, ignore_errors=True)
-        engine = package.lay_out_files(tmp_path, str(tmp_path), package.system_python(), build) / "engine"
-        engine.mkdir(parents=True)
+        layout.lay_out_files(tmp_path, str(tmp_path), build)
+        venv.create(tmp_path / layout.UNPACKED, symlinks=True)  # in place of the bundled interpreter
+        engine = tmp_path / layout.SITE_PACKAGES / "engine"
+        engine.mkdir()
         (engine / "__main__.py").write_text(STAND_IN % dry_run_status)
         (engine / "late.py").write_text(f"BUILD = {build!r}")
         return subprocess.call([home / "lifecycle", "activate"])
@@ -388,7 +391,7 @@ def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervis
 
 
 def test_the_installed_pages_have_no_dead_links(tmp_path: Path) -> None:
-    package.lay_out_files(tmp_path, "/usr", package.system_python(), "1")
+    layout.lay_out_files(tmp_path, "/usr", "1")
     links = [
         (page, target)
         for page in (tmp_path / "share/doc/ishmael").rglob("*.md")
@@ -396,13 +399,6 @@ def test_the_installed_pages_have_no_dead_links(tmp_path: Path) -> None:
     ]
     assert links
     assert [(page.name, target) for page, target in links if not (page.parent / target).exists()] == []
-
-
-def test_a_command_says_so_if_its_python_was_removed(tmp_path: Path) -> None:
-    package.lay_out_files(tmp_path, str(tmp_path), "3.0", "1")
-    done = run([str(tmp_path / package.UNPACKED / "bin/ishmaeld")])
-    assert done.returncode == 127
-    assert "installed for Python 3.0, which this host no longer has" in done.stderr
 
 
 MOUNT_A_VOLUME = "mount --bind /run/own /var/lib/ishmael/volumes/bound"

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import zlib
 from pathlib import Path
 
 from scripts.vm import find_mirror
@@ -9,7 +10,7 @@ from tests.support.clients.buildx import install_buildx
 from tests.support.engine import ROOT, Engine
 
 CACHE = ROOT / "build/dind"
-PACKAGES = "python3.13 mount netbase nftables passwd procps ca-certificates git openssl tini"
+PACKAGES = "mount netbase nftables passwd procps ca-certificates git openssl tini"
 SLIM = tuple(f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in ("doc", "info", "locale", "man"))
 """Debian's slim images leave out these files, also of the packages that are installed later."""
 BUILD_S = 1200
@@ -17,7 +18,7 @@ BUILD_S = 1200
 
 def base_image(name: str = "trixie", packages: str = PACKAGES) -> Path:
     """Return a stand-in for debian:trixie-slim. It has all packages, because the engine has no network."""
-    archive = CACHE / f"{name}.tar"
+    archive = CACHE / f"{name}-{zlib.crc32(packages.encode()):08x}.tar"
     if not archive.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         partial = CACHE / f"partial-{name}.tar"
@@ -30,7 +31,7 @@ def base_image(name: str = "trixie", packages: str = PACKAGES) -> Path:
 
 def build_image(engine: Engine, dist: Path, name: str) -> None:
     """Build the package in an empty folder, and the image from it."""
-    subprocess.run([sys.executable, "-m", "scripts.package", "deb", "--python=3.13", f"--output={dist}"], check=True)
+    subprocess.run([sys.executable, "-m", "scripts.package", "deb", f"--output={dist}"], check=True)
     subprocess.run([ROOT / "scripts/fetch-clients.sh"], check=True)
     install_buildx(engine)
     engine.cli("import", str(base_image()), "debian:trixie-slim", timeout_s=BUILD_S)

@@ -1,0 +1,1 @@
+"""Builds the Debian package and the wheel, and installs the engine without a package."""
