@@ -26,11 +26,11 @@ class Authority:
         self.crt = directory / f"{name}.crt"
         self.crt.write_bytes(self._certificate.public_bytes(serialization.Encoding.PEM))
 
-    def issue(self, name: str, address: str = "", *, days_left: float = 1) -> tuple[Path, Path]:
-        """Return (certificate, key) for a client, or for a server at an address."""
+    def issue(self, name: str, address: str = "", *, host_name: str = "", days_left: float = 1) -> tuple[Path, Path]:
+        """Return (certificate, key) for a client, or for a server at an address, which may have a name too."""
         key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        certificate = self._signed(subject, key.public_key(), address or None, ca=False, days_left=days_left)
+        certificate = self._signed(subject, key.public_key(), address or None, host_name, ca=False, days_left=days_left)
         crt, pem = self._directory / f"{name}.cert", self._directory / f"{name}.key"
         crt.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         kinds = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -54,7 +54,14 @@ class Authority:
         return ".".join([*parts, _encoded(signature)])
 
     def _signed(
-        self, subject: x509.Name, key: rsa.RSAPublicKey, address: str | None, *, ca: bool, days_left: float = 1
+        self,
+        subject: x509.Name,
+        key: rsa.RSAPublicKey,
+        address: str | None,
+        host_name: str = "",
+        *,
+        ca: bool,
+        days_left: float = 1,
     ) -> x509.Certificate:
         now = datetime.datetime.now(datetime.UTC)
         builder = (
@@ -64,8 +71,10 @@ class Authority:
             .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
         )  # fmt: skip
         if address is not None:
-            names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))])
-            builder = builder.add_extension(names, critical=False)
+            names: list[x509.GeneralName] = [x509.IPAddress(ipaddress.ip_address(address))]
+            if host_name:
+                names.append(x509.DNSName(host_name))
+            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         return builder.sign(self._key, hashes.SHA256())
 
 

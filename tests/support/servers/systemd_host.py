@@ -1,4 +1,4 @@
-"""A host with Debian 13 and a real systemd, in namespaces of its own. It boots in seconds, without a virtual machine.
+"""A host with Debian and a real systemd, in namespaces of its own. It boots in seconds, without a virtual machine.
 
 Its root is built once, in ~/.cache/ishmael-host, and each host gets a copy. Its network leads to a neighbour and no
 further. It has no AppArmor, udev or polkit, and no cgroup controllers if the machine has cgroup v1: tests of those need
@@ -25,9 +25,11 @@ from tests.support.images import write_docker_archive
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ishmael-host"
 PACKAGES = """systemd-sysv dbus dbus-user-session libpam-systemd procps iproute2 iptables nftables netbase curl tini
-    python3.13 uidmap slirp4netns sudo docker.io docker-cli docker-compose restic ca-certificates""".split()
+    uidmap slirp4netns sudo docker.io restic ca-certificates git tzdata""".split()
+RELEASES = {"bookworm": ["python3.11"], "trixie": ["python3.13", "docker-cli", "docker-compose"]}
+"""Debian 12 and 13, each with its further packages. Python runs the tests' servers, and Ishmael 0.8.0."""
 COMMAND_S = 30 * DEADLINE_S
-"""An installation compiles the package, and a shutdown waits for slow containers."""
+"""An installation may compile the package, and a shutdown waits for slow containers."""
 ENVIRONMENT = (
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin",
     "HOME=/root",
@@ -73,9 +75,10 @@ BOOT = """
 """
 
 
-def cached_root() -> Path:
+def cached_root(release: str) -> Path:
     """Return the root that all hosts copy. Building it takes some minutes, and needs a Debian mirror."""
-    root = CACHE / hashlib.sha256(" ".join(PACKAGES).encode()).hexdigest()[:12]
+    packages = ",".join((*PACKAGES, *RELEASES[release]))
+    root = CACHE / f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:12]}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -84,7 +87,7 @@ def cached_root() -> Path:
             unfinished = root.with_suffix(".new")
             shutil.rmtree(unfinished, ignore_errors=True)
             options = ("--mode=root", "--variant=minbase", "--aptopt=Acquire::Retries 5")
-            arguments = (f"--include={','.join(PACKAGES)}", "trixie", unfinished, *filter(None, [find_mirror()]))
+            arguments = (f"--include={packages}", release, unfinished, *filter(None, [find_mirror()]))
             subprocess.run(["unshare", "--mount", "mmdebstrap", *options, *arguments], check=True)
             unfinished.rename(root)
     return root
@@ -200,11 +203,11 @@ class HostDaemon(Daemon):
 
 
 @contextlib.contextmanager
-def running_host() -> Iterator[SystemdHost]:
+def running_host(release: str = "trixie") -> Iterator[SystemdHost]:
     """Boot a new host, on which Debian's Docker runs and has the image of /srv/busybox.tar."""
     with tempfile.TemporaryDirectory(prefix="ishmael-host-") as folder:
         host = SystemdHost(Path(folder, "root"))
-        subprocess.run(["cp", "-a", "--reflink=auto", cached_root(), host.root], check=True)
+        subprocess.run(["cp", "-a", "--reflink=auto", cached_root(release), host.root], check=True)
         for path, text in {**FILES, "etc/machine-id": f"{secrets.token_hex(16)}\n"}.items():
             host.write(path, text)
         try:
