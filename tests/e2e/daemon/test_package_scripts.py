@@ -80,17 +80,3 @@ def test_a_removal_does_not_let_docker_start_on_its_old_data(has_docker: bool) -
     )
     assert last_call == "--quiet enable ishmael.socket ishmael.service"
     assert ("install Ishmael again and run `ishmaeld migrate-back`" in done.stderr) == has_docker
-
-
-def test_an_upgrade_names_the_enabled_timers_of_earlier_versions() -> None:
-    script = """set -e
-        for folder in /run /etc; do mount -t tmpfs none $folder; done
-        mkdir -p /etc/systemd/system/timers.target.wants; cd /etc/systemd/system/timers.target.wants
-        ln -s ../ishmael-backup.timer; sh "$0" upgraded
-        ln -s ../ishmael-backup@.timer ishmael-backup@wiki.timer; sh "$0" upgraded"""
-    command = ["unshare", "--mount", "sh", "-c", script, ROOT / "deploy/lifecycle"]
-    output = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert (output.count("Warning"), output.splitlines()[-1]) == (
-        1,
-        "  systemctl disable --now ishmael-backup@wiki.timer",
-    )

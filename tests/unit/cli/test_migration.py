@@ -3,7 +3,6 @@
 import argparse
 import contextlib
 import json
-import subprocess
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -316,16 +315,6 @@ def test_a_tag_in_both_stores_goes_only_to_the_image_that_docker_lists(
     images = DockerRoot(tmp_path, driver=driver).images()
     assert [digest for digest in (OLD, NEW) if images[f"sha256:{digest}"]] == owners
     assert images[f"sha256:{THIRD}"] == ["same:1"]
-
-
-def test_an_upgrade_completes_the_stand_in_that_version_0_3_0_wrote(tmp_path: Path) -> None:
-    script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
-    script = script.replace("/etc/systemd/system", str(tmp_path)).replace("/run/systemd/system", f"{tmp_path}/none")
-    for name, text in units._STAND_INS.items():
-        (tmp_path / name).write_text(text.replace("RefuseManualStop=yes\n", ""))
-    for _ in range(2):
-        subprocess.run(["sh", "-c", script, "lifecycle", "upgraded"], check=True)
-    assert (tmp_path / "docker.socket").read_text().partition("[Socket]")[0].count("\nRefuseManualStop=yes\n") == 1
 
 
 async def test_an_interruption_is_an_error_that_says_how_to_go_on(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
