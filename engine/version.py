@@ -1,4 +1,4 @@
-"""The version of the engine, and the versions of Docker and its API that it serves."""
+"""The version of the engine, those of its stored data, and the versions of Docker and its API that it serves."""
 
 from functools import lru_cache
 
@@ -6,6 +6,9 @@ from engine.lib.gocompat import regexp
 
 ENGINE_VERSION = "0.8.0"
 """Also the version of the package: pyproject.toml reads it from here."""
+LOG_VERSION = 2
+DATA_ROOT_VERSION = 2
+"""The formats of the log and of the other files in the data root. engine/migrations/steps.py leads to them."""
 DOCKER_VERSION = "29.10.1+ishmael"
 """The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
 a second version in it."""

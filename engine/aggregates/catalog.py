@@ -25,6 +25,7 @@ from engine.aggregates.system import (
     drift,
     id_ranges,
     imports,
+    log_format,
     names,
     prune,
     refusal,
@@ -51,6 +52,7 @@ IMAGE_NAME = image_name.DECIDER
 IMPORT = imports.DECIDER
 KEPT = kept.DECIDER
 LEGACY_DEPLOYMENTS = legacy_deployments.DECIDER
+LOG_FORMAT = log_format.DECIDER
 MANIFEST = manifest.DECIDER
 MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
@@ -87,6 +89,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     IMPORT,
     KEPT,
     LEGACY_DEPLOYMENTS,
+    LOG_FORMAT,
     MANIFEST,
     MEMBERSHIP,
     NAME,

@@ -1,8 +1,8 @@
 """Reads the update history that versions up to 0.6 kept for each project or container.
 
 Those versions called each update a deployment, and recorded it in a stream `deployment:SCOPE`. Only three facts are
-still read: which data snapshots were taken, which images were rolled back, and whether a rollback was in progress. When
-a later version first starts, it converts them and ends the stream (operations/upgrade/legacy.py).
+still read: which data snapshots were taken, which images were rolled back, and whether a rollback was in progress. A
+migration converts them, and ends the stream (migrations/deployments.py).
 """
 
 from typing import Any, ClassVar, override

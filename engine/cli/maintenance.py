@@ -28,6 +28,7 @@ from engine.eventlog.salvage import salvage
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.files import exists
 from engine.lib.printable import printable
+from engine.migrations.data_root import read_version
 from engine.projections.events.feed import EventsFeed
 from engine.projections.views import Views
 from engine.version import ENGINE_VERSION
@@ -124,6 +125,7 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
     if not exists(root / "events.db"):
         yield f"Version {ENGINE_VERSION} would begin a new log in {root}."
         return
+    read_version(root)
     views = Views.empty(EventsFeed())
     salvaged = salvage(root, [view for view in views.all() if view is not views.events], "")
     if salvaged.problem:

@@ -15,14 +15,13 @@ from signal import SIGKILL
 
 import trio
 
-from engine.aggregates.catalog import ALL_DECIDERS, DAEMON, LEGACY_DEPLOYMENTS, SNAPSHOT, UPGRADE, VOLUME
+from engine.aggregates.catalog import ALL_DECIDERS, DAEMON, SNAPSHOT, UPGRADE, VOLUME
 from engine.aggregates.container.commands import ReportStartFailed, ReportUpdateFailed, StopContainer, UpdateContainer
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.restart import has_policy
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.legacy_deployments import EndDeployments
-from engine.aggregates.snapshot import KeepSnapshot, ReportSwapFailed, SnapshotState, SnapshotStatus
+from engine.aggregates.snapshot import ReportSwapFailed, SnapshotState, SnapshotStatus
 from engine.aggregates.system.daemon import ReportDaemonStopped
 from engine.aggregates.upgrade import AbortRollback, EndRollback, KeepUpgrade
 from engine.aggregates.values.container.config import RestartPolicy
@@ -37,6 +36,7 @@ from engine.lib.file_patterns import matching
 from engine.lib.files import exists, is_directory, is_file, sync_path
 from engine.lib.printable import abridged
 from engine.lib.removal import temporary_folder
+from engine.migrations.deployments import give_up_rollbacks
 from engine.planning import transactions
 from engine.planning.container.forgotten_writers import RunHistory, overtaken
 from engine.planning.container.status import is_stopped
@@ -390,13 +390,7 @@ def _endings(log: Application, root: Path) -> Iterator[tuple[str, list[Command]]
             yield f"the rollback of {project}", [*abort, EndRollback(project=project, container_ids=())]
         elif state.open is not None:
             yield f"the upgrade of {project}", [KeepUpgrade(project=project, container_ids=(), has_failed=True)]
-    for scope in log.live(LEGACY_DEPLOYMENTS):
-        if log.state(LEGACY_DEPLOYMENTS, scope).rollback is not None:
-            kept = [
-                KeepSnapshot(reference=snapshot_reference)
-                for snapshot_reference in dict.fromkeys(log.state(LEGACY_DEPLOYMENTS, scope).snapshots)
-            ]
-            yield f"the rollback of {scope.partition('/')[2]}", [*kept, EndDeployments(scope=scope)]
+    yield from ((f"the rollback of {project}", commands) for project, commands in give_up_rollbacks(log))
     for reference in log.live(SNAPSHOT):
         if (snapshot := log.state(SNAPSHOT, reference)).status is SnapshotStatus.SWAPPING:
             yield f"the restore of {snapshot.volume}", [ReportSwapFailed(reference=reference, error=error)]

@@ -58,6 +58,7 @@ from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
 from engine.lib.entropy import Entropy
 from engine.lib.errors import LogDamaged
 from engine.lib.file_patterns import matching
+from engine.migrations.steps import check_log_version, migrate
 from engine.operations.refusals import Refusals
 from engine.planning.claims import Claims
 from engine.planning.host_profile import HostProfile
@@ -332,7 +333,7 @@ class Engine:
 
     async def examine(self) -> tuple[Outcome, ...]:
         """Return the differences between a stopped engine's event log and the host's actual state. Repairs nothing."""
-        async with self._opened():
+        async with self._opened(migrates=False):
             await self._reactors.plugins.recover()
             return await self._reactors.drift.inspect()
 
@@ -354,8 +355,8 @@ class Engine:
             return (*repaired, *await self._reactors.drift.repair(confirmed))
 
     @asynccontextmanager
-    async def _opened(self) -> AsyncIterator[trio.Nursery]:
-        """Open the log with its projections, and start the drivers. Yield a nursery whose tasks end before both."""
+    async def _opened(self, *, migrates: bool = True) -> AsyncIterator[trio.Nursery]:
+        """Open and migrate the log, and start the drivers. Yield a nursery whose tasks end before both."""
         root = Path(self.config.data_root)
         async with AsyncExitStack() as stack:
             await trio.to_thread.run_sync(require_room, root / "views-events.db")
@@ -371,6 +372,9 @@ class Engine:
             if self._application.position == 0:
                 await trio.to_thread.run_sync(_check_no_earlier_log, root, vault)
             self._create_store(self._application, views, vault)
+            check_log_version(self.store)
+            if migrates:
+                await migrate(self.store, root)
             await stack.enter_async_context(self._drivers.running())
             nursery = await stack.enter_async_context(cancelled_at_exit())
             self._create_reactors(nursery)

@@ -41,7 +41,6 @@ from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.undo.workflow import UndoWorkflow
 from engine.operations.upgrade.expiry import UpgradeExpiry
-from engine.operations.upgrade.legacy import end_deployments
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.rollback_workflow import RollbackWorkflow
 from engine.operations.upgrade.sessions import Sessions
@@ -321,7 +320,6 @@ class Reactors:
         await self.reconcile.run()
         await self.images.recover()
         await self.builds.recover()
-        await end_deployments(self._store)
         after = self._store.log.position
         for reactor in self.in_order:
             await nursery.start(reactor.run, after)

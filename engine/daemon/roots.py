@@ -21,6 +21,7 @@ from engine.lib.entropy import Entropy
 from engine.lib.file_patterns import matching
 from engine.lib.files import exists, is_directory, is_file, is_link
 from engine.lib.gocompat import regexp
+from engine.migrations.data_root import read_version
 
 ROOT_MODE = 0o700
 """Closed to group 0 as well, which users other than root may have."""
@@ -54,11 +55,12 @@ _FILES = (
     "id-map",
     "keys.db",
     "last-applied",
-    "last-seen",  # of versions up to 0.3
+    "last-seen",  # until the data root is migrated
     "lock",
     "reserve",
     "restoring-",
     "storage-driver",
+    "version",
     "views.db",
     "views.key",
     "views-events.db",
@@ -86,13 +88,15 @@ def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: S
         others: Other configured paths that may be inside a root (pidfile, sockets).
 
     Raises:
-        ConfigError: A root is not an engine's, in which case nothing was changed, or another engine has locked one.
+        ConfigError: A root is not an engine's or has a later version, in which case nothing was changed, or another
+            engine has locked one.
     """
     group = remapped_group
     outer = (os.path.dirname(data_root), os.path.dirname(exec_root)) if group else ()
     pairs = [outer, (data_root, exec_root)] if outer else [(data_root, exec_root)]
     for data, runtime in pairs:
         check_data_root(data, (runtime, *others))
+        read_version(Path(data))
         check_exec_root(runtime, (data, *others))
         if rootless.owner() is None:
             _check_not_rootless(data)

@@ -16,7 +16,8 @@ import trio
 import trio.lowlevel
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.aggregates.decider import Cause, Command, Decider, Recorded
+from engine.aggregates.decider import Cause, Command, Decider, Event, Recorded
+from engine.aggregates.system.log_format import LogMigrated
 from engine.eventlog import chain
 from engine.eventlog.archive.segment import Commit, SegmentError, leaf_of
 from engine.eventlog.archive.states import LiveStates
@@ -29,6 +30,9 @@ from engine.eventlog.pump import Pump
 from engine.eventlog.write.writer import Commits
 from engine.lib.errors import DriverError, ErrorKind
 from engine.projections.base import Projection
+from engine.projections.images import Images
+from engine.projections.legacy_images import LegacyImages
+from engine.version import LOG_VERSION
 
 _ROWS = (
     "SELECT rowid, originator_id, originator_version, topic, state FROM stored_events"
@@ -57,6 +61,17 @@ def salvage(
 
     `open_error` is the message with which the log was refused.
     """
+    legacy_images = LegacyImages()
+    salvaged = _fold(folder, [view.apply for view in projections] + [legacy_images.apply], open_error, deciders)
+    for view in projections:
+        if isinstance(view, Images):
+            legacy_images.add_to(view)
+    return salvaged
+
+
+def _fold(
+    folder: Path, receivers: Sequence[Callable[[Recorded], None]], open_error: str, deciders: Sequence[Decider[Any]]
+) -> Salvaged:
     mapper = EventMapper(EventCodec(event for decider in deciders for event in decider.events))
     live_states = LiveStates(deciders)  # Finds events that cannot have followed each other.
     position = 0
@@ -65,9 +80,10 @@ def salvage(
         for commit in _commits(folder):
             for notification in to_notifications(commit.rows):
                 recorded = mapper.to_domain_event(notification)
+                _check_version(recorded.event)
                 live_states.take(recorded.stream, recorded.event)
-                for view in projections:
-                    view.apply(recorded)
+                for receive in receivers:
+                    receive(recorded)
             position = commit.last
     except UnknownEventError as error:
         statement = (
@@ -83,6 +99,11 @@ def salvage(
         statement=f"the log in {folder} is damaged after position {position}: {problem}. Nothing can be changed "
         "until it is restored or repaired. `replay verify` shows details. Containers keep running",
     )
+
+
+def _check_version(event: Event) -> None:
+    if isinstance(event, LogMigrated) and event.version > LOG_VERSION:
+        raise UnknownEventError(f"its format has version {event.version}, and this engine knows {LOG_VERSION}")
 
 
 def _open_read_only(folder: Path) -> contextlib.closing[sqlite3.Connection]:

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.image.legacy import ImageIndexed, LegacyRecords
+from engine.aggregates.image.image import ImageIndexed
+from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.target import image_alone

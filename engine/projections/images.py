@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import IMAGE, IMAGE_NAME, MANIFEST
 from engine.aggregates.decider import Command, Decider
 from engine.aggregates.image.image import BaseImage, ImageLayer, ImageState, ImageStatus, with_blobs
-from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.image.manifest import ABSENT, ManifestState
 from engine.aggregates.image.name import ImageNameState
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
@@ -23,14 +22,13 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target, image_alone
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
-from engine.projections.digest_graph import OWN_STREAM, Nodes
+from engine.projections.digest_graph import Nodes
 from engine.projections.states import States
 from engine.projections.uses import Uses
 
 _ID = regexp.compile(r"(?:sha256:)?[0-9a-f]{64}")
 _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
 _DECIDERS: tuple[Decider[Any], ...] = (IMAGE, IMAGE_NAME, MANIFEST)
-_NO_RECORDS = LegacyRecords()
 
 
 class Resolved(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,7 +137,7 @@ class Images(_Part[ImageState]):
             MANIFEST.name: _Part(MANIFEST, ManifestState, self._manifest_changed),
         }
         self._names = Nodes[Target](lambda target: (target.digest,))
-        self._indexes = Nodes[StoredIndex](lambda index: (e.digest for e in index.entries), StoredIndex.with_entries_of)
+        self._indexes = Nodes[StoredIndex](lambda index: (entry.digest for entry in index.entries))
         self._manifests = Nodes[StoredManifest](lambda manifest: (manifest.config.digest,))
         self.layers: Uses[ChainID] = Uses()
         self.blobs: Uses[Digest] = Uses()
@@ -172,34 +170,18 @@ class Images(_Part[ImageState]):
     def _image_changed(self, key: str, before: ImageState | None, after: ImageState | None) -> None:
         if before is None or after is None or before.status is not after.status:
             self.revision += 1
-        self._legacy_changed(key, before.legacy if before else _NO_RECORDS, after.legacy if after else _NO_RECORDS)
         self.layers.move(before.chain if before else (), after.chain if after else ())
         self.blobs.move(before.blobs if before else (), after.blobs if after else ())
         self.parents.move(_parents_of(before), _parents_of(after))
 
-    def _legacy_changed(self, image_id: str, before: LegacyRecords, after: LegacyRecords) -> None:
-        for name in before.names.keys() | after.names.keys() if before.names is not after.names else ():
-            if before.names.get(name) is not after.names.get(name):
-                self._names.put(name, image_id, after.names.get(name))
-                self.revision += 1
-        if before.documents != after.documents:
-            for digest in before.all_documents().digests:
-                self._indexes.put(digest, image_id, None)
-                self._manifests.put(digest, image_id, None)
-            documents = after.all_documents()
-            for index in documents.indexes:
-                self._indexes.put(index.descriptor.digest, image_id, index)
-            for manifest in documents.manifests:
-                self._manifests.put(manifest.descriptor.digest, image_id, manifest)
-
     def _name_changed(self, name: str, _before: ImageNameState | None, after: ImageNameState | None) -> None:
         self.revision += 1
-        self._names.put(name, OWN_STREAM, after.target if after else None)
+        self._names.put(name, after.target if after else None)
 
     def _manifest_changed(self, digest: str, before: ManifestState | None, after: ManifestState | None) -> None:
         self.revision += 1
-        self._indexes.put(digest, OWN_STREAM, (after or ABSENT).index)
-        self._manifests.put(digest, OWN_STREAM, (after or ABSENT).manifest)
+        self._indexes.put(digest, (after or ABSENT).index)
+        self._manifests.put(digest, (after or ABSENT).manifest)
         self.blobs.move((before or ABSENT).blobs, (after or ABSENT).blobs)
 
     # -- from a text down to an image ----------------------------------------------------------------------------------
@@ -400,10 +382,6 @@ class Images(_Part[ImageState]):
     def kept_target(self, image_id: ImageID) -> Target:
         """Return the target that an image has while it has no name."""
         return self._names.get(image_id) or image_alone(image_id)
-
-    def legacy_owners(self, name: str) -> list[ImageID]:
-        """Return the images to which version 0.5 or earlier has given a name that has not changed since."""
-        return list(map(ImageID, self._names.legacy_origins(name)))
 
     def names_in(self, repository: str) -> list[Reference]:
         """Return the tags and digests of a repository, such as `docker.io/library/alpine`."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from engine.aggregates.catalog import ALL_DECIDERS, IMAGE, IMAGE_NAME, MANIFEST
+from engine.aggregates.catalog import ALL_DECIDERS, IMAGE, IMAGE_NAME, LOG_FORMAT, MANIFEST
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded
 from engine.aggregates.image.image import ImageState
@@ -17,11 +17,13 @@ from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.swarm.volume import ClusterVolumeState
 from engine.aggregates.swarm_catalog import SWARM_DECIDERS
+from engine.aggregates.system import log_format
 from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.archive import states
 from engine.eventlog.codec import LogError
 from engine.projections.images import Images
+from engine.projections.legacy_images import LegacyImages
 from replay.log.reader import LogReader, UnknownEvent
 
 NAMED_KINDS = (
@@ -45,6 +47,7 @@ SINGLETON_LABELS = {
     "membership": "engine",
     "daemon": "engine",
     "drift": "host",
+    "format": "the log",
     "conditions": "host",
     "refusal": "a client",
 }
@@ -74,8 +77,6 @@ class StateAt:
     Attributes:
         position: The position of the last event that was applied.
         states: The states, by stream.
-        images: An index of the images, their names and their manifests. Each of the three is filled in only if its
-            events are being replayed.
         names: All names that each stream has had, oldest first. If the object still has a name, the last entry is a
             current one.
     """
@@ -85,10 +86,22 @@ class StateAt:
         self._tolerant = tolerant
         self.position = 0
         self.states: dict[str, Any] = {}
-        self.images = Images()
+        self._images = Images()
+        self.legacy_images = LegacyImages()
+        self._converted: Images | None = None
         self.names: dict[str, dict[str, None]] = {}
         self.skipped: list[Recorded] = []
         """Events that are not in the states: unknown to this version, or, if tolerant, impossible at their position."""
+
+    @property
+    def images(self) -> Images:
+        """The images, their names and their manifests. Each of the three is there only if its events are replayed."""
+        if not self.legacy_images:
+            return self._images
+        if self._converted is None:
+            self._converted = self._images.copy()
+            self.legacy_images.add_to(self._converted)
+        return self._converted
 
     def advance(self, events: Iterable[Recorded]) -> StateAt:
         """Apply further events to the states, and return this object.
@@ -112,15 +125,17 @@ class StateAt:
                     self.skipped.append(recorded)
                     continue
                 raise LogError(f"position {recorded.position}: {error} (see `replay verify`)") from error
+            self.legacy_images.apply(recorded)
             self.put(stream, state)
         return self
 
     def put(self, stream: str, state: Any) -> None:
         """Store the new state of a stream, and update `images` and `names` to match."""
         self.states[stream] = state
-        if (part := self.images.parts.get(stream.partition(":")[0])) is not None:
+        if (part := self._images.parts.get(stream.partition(":")[0])) is not None:
             part.settle(stream, state)
-        if isinstance(state, ImageNameState) and (named := self.images.named(_key(stream))):
+            self._converted = None
+        if isinstance(state, ImageNameState) and (named := self._images.named(_key(stream))):
             stream, state = f"image:{named.image.image_id}", named.image
         self._note_names(stream, self.names_now(state))
 
@@ -140,7 +155,8 @@ class StateAt:
         if isinstance(state, TaskState) and (service := self.states.get(f"service:{state.service_id}")):
             return (f"{service.name}.{state.slot}",)
         if isinstance(state, ImageState):
-            return tuple(map(familiar, self.images.names_of(state.image_id).tags))
+            tags = {*self._images.names_of(state.image_id).tags, *self.legacy_images.tags_of(state.image_id)}
+            return tuple(map(familiar, sorted(tags)))
         return names_of(state)
 
     def ended(self, stream: str) -> bool:
@@ -218,12 +234,15 @@ def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int
     `deciders` selects the kinds of object. If it includes images, image names and manifests are added.
     """
     if IMAGE in deciders:
-        deciders = [*deciders, *(decider for decider in (IMAGE_NAME, MANIFEST) if decider not in deciders)]
+        deciders = [*deciders, *(decider for decider in (IMAGE_NAME, MANIFEST, LOG_FORMAT) if decider not in deciders)]
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
     log_deciders = SWARM_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
     wanted: list[Decider[Any]] = [candidate for candidate in deciders if candidate in log_deciders]
     living = states.live_states_at(reader.archive, wanted, position)
     engine_state = StateAt({decider.name: decider for decider in deciders})
+    if IMAGE in wanted and LOG_FORMAT.stream(log_format.KEY) not in living.states:
+        for recorded in reader.events(upto=living.position, kinds=(IMAGE.name,)):
+            engine_state.legacy_images.apply(recorded)
     for stream, state in living.states.items():
         engine_state.put(stream, state)
     engine_state.names = {

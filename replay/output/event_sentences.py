@@ -14,7 +14,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, manifest, transfer
 from engine.aggregates.image import name as image_name
 from engine.aggregates.network import grants, network, ports
-from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, imports, names, segment
+from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, imports, log_format, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.actor import ActorKind, parse_actor
 from engine.aggregates.values.ids import short
@@ -353,6 +353,8 @@ def _own_sentence(event: Event) -> str:
             return "stopped"
         case daemon.DaemonRecovered():
             return f"recovered: containers still running: {event.adopted}, lost: {event.lost}"
+        case log_format.LogMigrated():
+            return f"has version {event.version} of its format"
         case daemon.DiskFilled():
             return "found its disk nearly full"
         case imports.ImportProgressed() if event.imported:

@@ -340,15 +340,6 @@ async def test_the_sweeper_deletes_only_temporary_files_of_earlier_runs(tmp_path
     assert not os.path.exists(leftover)
 
 
-async def test_the_obsolete_grounds_folder_of_an_earlier_version_is_deleted(tmp_path: Path) -> None:
-    (tmp_path / "grounds" / "ground").mkdir(parents=True)
-    storage = LinuxStorage(str(tmp_path))
-    storage.layout.abandon_temporaries()
-    await storage.sweep_once()
-    assert not (tmp_path / "grounds").exists()
-    assert not storage.layout.filled_trashes()
-
-
 async def test_sweeping_waits_for_running_ingests(storage: LinuxStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.drivers.linux.storage.store.SWEEP_INTERVAL_S", 0.01)
     thrown_away = storage.layout.new_temporary("layer")

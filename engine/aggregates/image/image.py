@@ -5,7 +5,7 @@ environment, stays in its blob. There are no reference counts: the layers and bl
 from what is still in use, for example by images and containers.
 
 Names (name.py) and manifests (manifest.py) have their own streams. The tag events in this stream only record the
-image's history, except for those of versions up to 0.5 (legacy.py).
+image's history. Versions up to 0.5 kept names and manifests here, and legacy.py reads those.
 """
 
 import enum
@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Retention
-from engine.aggregates.image.legacy import ImageIndexed, LegacyRecords
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
@@ -123,15 +122,6 @@ class NoteReplaced(ImageCommand, frozen=True, kw_only=True):
     """
 
     at: int
-
-
-class DropLegacyName(ImageCommand, frozen=True, kw_only=True):
-    """Remove a tag or digest that version 0.5 or earlier recorded among the image's own events.
-
-    Each name now has a separate event stream, which takes over. Does nothing if the image has no such old record.
-    """
-
-    reference: str
 
 
 class RecordSource(ImageCommand, frozen=True, kw_only=True):
@@ -269,7 +259,7 @@ class ImageReplaced(Event, frozen=True, kw_only=True):
 
 
 class LegacyNameDropped(Event, frozen=True, kw_only=True):
-    """A tag or digest that version 0.5 or earlier recorded among the image's own events is dropped there.
+    """Only in logs of versions 0.6 to 0.8: a name that was recorded among the image's own events is dropped there.
 
     From now on, only the separate event stream of that name says what it refers to.
     """
@@ -290,6 +280,32 @@ class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
 
     NAME: ClassVar[str] = "image.repository_digest_recorded"
     reference: str
+
+
+class ImageIndexed(Event, frozen=True, kw_only=True):
+    """Only in logs up to version 0.5: an index lists the image.
+
+    If `index` equals `manifest`, there is no index, and the event records an additional manifest of the image.
+
+    Attributes:
+        manifest: The image's manifest in that index.
+        layers: The layer blobs that this manifest lists. If empty, the image has only the blobs with which it was first
+            added.
+        attestations: The manifest of the attestations, followed by the blobs in it.
+        platform: The image's platform with the variant that this index states, if that differs from its own.
+        better_platforms: The platforms that can run this image, but for which the index has a better match. For an
+            arm/v7 image, that may be arm64.
+        other_entries: The other manifests of a loaded index, each followed by its blobs.
+    """
+
+    NAME: ClassVar[str] = "image.indexed"
+    index: Descriptor
+    manifest: Descriptor
+    layers: tuple[Descriptor, ...] = ()
+    attestations: tuple[Descriptor, ...] = ()
+    platform: Platform | None = None
+    better_platforms: tuple[Platform, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class ImageParentRecorded(Event, frozen=True, kw_only=True):
@@ -431,7 +447,6 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     signatures: tuple[Signature, ...] = ()
     origin: str = ""
     released_blobs: tuple[Digest, ...] = ()
-    legacy: LegacyRecords = LegacyRecords()
 
     @property
     def size(self) -> int:
@@ -442,8 +457,8 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     def blobs(self) -> frozenset[Digest]:
         """The blobs that this image protects from garbage collection. Manifests protect their own blobs."""
         descriptors = (self.config, *self.compressed.values(), *(layer.blob for layer in self.layers))
-        own = (descriptor.digest for descriptor in descriptors if descriptor is not None)
-        return self.legacy.blobs.union(own, self.released_blobs)
+        own = frozenset(descriptor.digest for descriptor in descriptors if descriptor is not None)
+        return own.union(self.released_blobs)
 
     @property
     def chain(self) -> tuple[ChainID, ...]:
@@ -484,24 +499,16 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
                 labels=event.labels,
                 parent=event.parent,
                 origin=event.origin,
-                legacy=LegacyRecords.first(event.manifest, event.config, (layer.blob for layer in event.layers)),
             )
         case ImageBuilt():
             first, *later = (*state.builds, (event.build, event.at))
             return replace(state, builds=(first, *later[1 - BUILDS_KEPT :]), replaced_at=0)
         case ImageTagged():
-            is_legacy = not event.target
-            legacy = state.legacy.with_name(state.image_id, event.reference, event.index) if is_legacy else state.legacy
-            return replace(state, tagged_at=event.at, legacy=legacy, replaced_at=0)
+            return replace(state, tagged_at=event.at, replaced_at=0)
         case ImageReplaced():
             return replace(state, replaced_at=event.at)
-        case ImageUntagged() | LegacyNameDropped():
-            return replace(state, legacy=state.legacy.without_name(event.reference))
-        case SourceRecorded():
+        case SourceRecorded() | RepositoryDigestRecorded():
             return replace(state, sources=state.sources | {event.reference})
-        case RepositoryDigestRecorded(reference=name):
-            legacy = state.legacy.with_name(state.image_id, name, name.partition("@")[2])
-            return replace(state, sources=state.sources | {name}, legacy=legacy)
         case ImageParentRecorded():
             return replace(state, parent=event.parent)
         case ImageFetchedForBuild(base=base):
@@ -509,14 +516,9 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
             return replace(state, bases=(*earlier, base), sources=state.sources | {base.repository_digest})
         case SignatureVerified():
             return replace(state, signatures=_with_signature(state.signatures, event.signature))
-        case ImageIndexed():
-            assert state.config is not None, "an image that is there has a configuration"
-            assert state.platform is not None, "and a platform"
-            legacy = state.legacy.with_index(event, state.config, len(state.layers), state.platform)
-            return replace(state, legacy=legacy)
         case LayerCompressed():
             return replace(state, compressed={**state.compressed, event.layer: event.blob})
-        case ImageNoted():
+        case ImageNoted() | ImageUntagged() | LegacyNameDropped() | ImageIndexed():
             return state
         case ImageRemoveRequested():
             return replace(state, status=status, released_blobs=event.blobs)
@@ -535,7 +537,6 @@ ImageCommands = (
     | TagImage
     | UntagImage
     | NoteReplaced
-    | DropLegacyName
     | RecordSource
     | RecordParent
     | RecordBaseImage
@@ -573,8 +574,6 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case NoteReplaced():
             is_built = state.status is ImageStatus.READY and state.origin == BUILD
             return (ImageReplaced(at=command.at),) if is_built else ()
-        case DropLegacyName():
-            return (LegacyNameDropped(reference=command.reference),) if command.reference in state.legacy.names else ()
         case RecordSource():
             return () if command.reference in state.sources else (SourceRecorded(reference=command.reference),)
         case RecordParent():

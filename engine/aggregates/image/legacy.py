@@ -1,48 +1,21 @@
 """Reads the names, manifests and indexes that versions up to 0.5 have recorded in the stream of an image.
 
-They are converted to the same value types that name.py and manifest.py use today, so old logs need no rewriting. Such a
-name stays in the image's state until the name is next changed. A manifest or index stays until its image is deleted.
+They are converted to the value types of name.py and manifest.py. Only an upcaster and projections/legacy_images.py use
+this module.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import ClassVar
 
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.decider import Event
+from engine.aggregates.image.image import ImageIndexed
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.target import Documents, Entry, StoredIndex, StoredManifest, Target
 
 _DEFAULT_VARIANTS = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
-
-
-class ImageIndexed(Event, frozen=True, kw_only=True):
-    """Only in logs up to version 0.5: an index lists the image.
-
-    If `index` equals `manifest`, there is no index, and the event records an additional manifest of the image.
-
-    Attributes:
-        manifest: The image's manifest in that index.
-        layers: The layer blobs that this manifest lists. If empty, the image has only the blobs with which it was first
-            added.
-        attestations: The manifest of the attestations, followed by the blobs in it.
-        platform: The image's platform with the variant that this index states, if that differs from its own.
-        better_platforms: The platforms that can run this image, but for which the index has a better match. For an
-            arm/v7 image, that may be arm64.
-        other_entries: The other manifests of a loaded index, each followed by its blobs.
-    """
-
-    NAME: ClassVar[str] = "image.indexed"
-    index: Descriptor
-    manifest: Descriptor
-    layers: tuple[Descriptor, ...] = ()
-    attestations: tuple[Descriptor, ...] = ()
-    platform: Platform | None = None
-    better_platforms: tuple[Platform, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -53,13 +26,11 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         documents: The manifests and indexes that were recorded together, by the digest of the top index or manifest.
         platforms: The image's platform by the digest of an additional manifest, if it differs from the platform with
             which the image was first added.
-        blobs: The blobs that these records protect from garbage collection.
     """
 
     names: Mapping[str, Target] = {}
     documents: Mapping[Digest, Documents] = {}
     platforms: Mapping[Digest, Platform] = {}
-    blobs: frozenset[Digest] = frozenset()
 
     @classmethod
     def first(cls, manifest: Descriptor | None, config: Descriptor, layers: Iterable[Descriptor]) -> LegacyRecords:
@@ -71,7 +42,7 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             return cls()
         image_id = ImageID(config.digest)
         documents = Documents(manifests=(StoredManifest(descriptor=manifest, config=config, layers=tuple(layers)),))
-        records = cls(documents={manifest.digest: documents}, blobs=frozenset({manifest.digest}))
+        records = cls(documents={manifest.digest: documents})
         return records.with_name(image_id, image_id, manifest.digest)
 
     def with_name(self, image_id: ImageID, name: str, digest: str) -> LegacyRecords:
@@ -113,7 +84,7 @@ class LegacyRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         )
         indexes = () if digest == event.manifest.digest else (StoredIndex(descriptor=event.index, entries=entries),)
         documents = Documents(indexes=indexes, manifests=(*own, *attestations, *others))
-        records = replace(self, blobs=self.blobs | documents.blobs | {event.manifest.digest})
+        records = self
         if documents.digests:
             records = replace(records, documents={**self.documents, digest: documents})
         if stated and not indexes:

@@ -1,7 +1,7 @@
 """Names that must be unique. Each name has its own stream, so two owners cannot hold one name.
 
-`name:container/web`, `name:network/backend`. A name is reserved in the same transaction that creates its object. The
-tags of images were reserved here up to version 0.5, and are now only released.
+`name:container/web`, `name:network/backend`. A name is reserved in the same transaction that creates its object. Only
+logs of versions up to 0.5 reserve the tags of images here.
 """
 
 import enum

@@ -134,7 +134,6 @@ class ViewStore:
         try:
             for name, columns in _TABLES.items():
                 database.table(name).create(columns, pk=next(iter(columns)), if_not_exists=True)
-            database.table("state_snapshots").drop(ignore=True)  # Versions up to 0.3 have written it.
         except BaseException:
             database.close()
             raise

@@ -8,10 +8,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
-from engine.aggregates.image.image import DropLegacyName, NoteReplaced, RecordSource, RemoveImage, TagImage, UntagImage
+from engine.aggregates.image.image import NoteReplaced, RecordSource, RemoveImage, TagImage, UntagImage
 from engine.aggregates.image.manifest import ForgetManifest, RecordIndex, RecordManifest
 from engine.aggregates.image.name import RemoveImageName, SetImageName
-from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.target import Documents, Target
 from engine.projections.images import Images
@@ -52,9 +51,6 @@ def change_names(
             if target is None or target.image_id != before.image.image_id:
                 is_implied = target is not None or name in implied
                 yield UntagImage(image_id=before.image.image_id, reference=name, implied=is_implied)
-        for owner in images.legacy_owners(name):
-            yield DropLegacyName(image_id=owner, reference=name)
-            yield ReleaseName(kind=NameKind.IMAGE, name=name, owner=owner)
         yield from (RemoveImageName(name=name),) if target is None else _set_name(name, target, at)
     deleted = {deletion.image_id for deletion in deletions}
     still_named = {target.image_id for target in targets.values() if target is not None}

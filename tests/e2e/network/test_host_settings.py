@@ -180,7 +180,7 @@ def test_why_names_the_servers_of_a_container_that_can_use_none_of_the_hosts(eng
 
 
 @pytest.mark.slow
-def test_a_program_finds_its_container_in_mountinfo_and_older_files_last_until_the_next_start(engine: Engine) -> None:
+def test_a_program_finds_its_container_in_mountinfo_also_after_older_files_were_migrated(engine: Engine) -> None:
     engine.cli("network", "create", "second")
     container_id = engine.out("run", "-d", "--init", "--name", "agent", "busybox", "sleep", "1000")
 
@@ -192,13 +192,12 @@ def test_a_program_finds_its_container_in_mountinfo_and_older_files_last_until_t
     for file in list(present.iterdir()):  # as version 0.6 has left them; the mounts follow
         file.rename(former / file.name)
     present.rmdir()
+    (engine.data_root / "version").unlink()
     engine.restart()
     engine.cli("network", "connect", "second", "agent")
     assert "127.0.0.11" in engine.out("exec", "agent", "cat", "/etc/resolv.conf")
-    assert engine.json("/containers/agent/json")["HostsPath"] == f"{former}/hosts"
+    assert engine.json("/containers/agent/json")["HostsPath"] == f"{present}/hosts"
     shared = engine.out("run", "--rm", "--network", "container:agent", "busybox", "cat", "/etc/hosts")
     assert shared == engine.out("exec", "agent", "cat", "/etc/hosts")
-    engine.cli("restart", "agent")
     assert mounts_at_dockers_path() == 3
-    assert engine.json("/containers/agent/json")["HostsPath"] == f"{present}/hosts"
     assert [file.name for file in former.iterdir()] == [f"{container_id}-json.log"]

@@ -6,9 +6,10 @@ import msgspec
 import pytest
 import trio
 
-from engine.aggregates.catalog import LEGACY_DEPLOYMENTS
-from engine.aggregates.decider import Cause, Event
+from engine.aggregates.catalog import LEGACY_DEPLOYMENTS, LOG_FORMAT
+from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.legacy_deployments import EndDeployments
+from engine.aggregates.system.log_format import LogMigrated, RecordLogVersion
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.codec import EventCodec
 from engine.operations.volume.snapshots import SnapshotTerms
@@ -33,14 +34,20 @@ def member(shop: Shop) -> dict[str, object]:
 
 
 async def record(shop: Shop, *stored: tuple[str, object]) -> None:
+    """Append events of version 0.6, and give the log the version from before their migration."""
+    events = [decoded(name, fields) for name, fields in stored]
+    await append(shop, LEGACY_DEPLOYMENTS, EndDeployments(scope="project/shop"), events)
+    await append(shop, LOG_FORMAT, RecordLogVersion(version=1), [LogMigrated(version=1)])
+
+
+async def append(shop: Shop, decider: Decider[Any], command: Command, events: list[Event]) -> None:
     """Append events that no command of this version produces."""
-    events = tuple(decoded(name, fields) for name, fields in stored)
-    decide = LEGACY_DEPLOYMENTS.decide
-    msgspec.structs.force_setattr(LEGACY_DEPLOYMENTS, "decide", lambda _state, _command: events)
+    decide = decider.decide
+    msgspec.structs.force_setattr(decider, "decide", lambda _state, _command: tuple(events))
     try:
-        await shop.world.lives.engine.store.log.execute(EndDeployments(scope="project/shop"), cause=CAUSE)
+        await shop.world.lives.engine.store.log.execute(command, cause=CAUSE)
     finally:
-        msgspec.structs.force_setattr(LEGACY_DEPLOYMENTS, "decide", decide)
+        msgspec.structs.force_setattr(decider, "decide", decide)
 
 
 @pytest.mark.parametrize(

@@ -171,8 +171,6 @@ class DataRootLayout(msgspec.Struct, frozen=True):
 
     def abandon_temporaries(self) -> None:
         """Delete what an earlier run left unfinished. Called at the start."""
-        if is_directory(grounds := f"{self.data_root}/grounds"):  # Earlier versions kept empty directories there.
-            self.discard(grounds)
         for path in (path for folder in self.all_named("tmp") for path in _children(folder)):
             name = os.path.basename(path)
             is_current = bool(self.run) and f"{self.run}-" in name

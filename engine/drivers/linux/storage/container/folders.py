@@ -40,16 +40,14 @@ class LinuxContainerFolders:
         return f"{self._root}/{container_id}"
 
     def etc_path(self, container_id: ContainerID) -> str:
-        # Versions up to 0.6 wrote the files beside the logs. A container has those until its next start deletes them.
-        folder = self.path(container_id)
-        return folder if os.access(f"{folder}/hosts", os.F_OK) else f"{self._etc_root}/{container_id}"
+        return f"{self._etc_root}/{container_id}"
 
     async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
         return await on_disk(self._write, container_id, files)
 
     def _write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
         self._layout.check_root()
-        folder = f"{self._etc_root}/{container_id}"
+        folder = self.etc_path(container_id)
         os.makedirs(self.path(container_id), DIRECTORY_MODE, exist_ok=True)
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
@@ -57,8 +55,6 @@ class LinuxContainerFolders:
                 os.write(fd, content.encode())
                 if self._owner != (0, 0):
                     os.fchown(fd, *self._owner)
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(f"{self.path(container_id)}/{name}")  # See `etc_path`.
         return folder
 
     async def read(self, container_id: ContainerID, name: str) -> str:

@@ -8,11 +8,10 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import asdict
 
 from engine.aggregates.catalog import LEGACY_DEPLOYMENTS
-from engine.aggregates.decider import Cause, Command
+from engine.aggregates.decider import Command
 from engine.aggregates.legacy_deployments import EndDeployments, LegacyMember, LegacyState
 from engine.aggregates.snapshot import KeepSnapshot
 from engine.aggregates.upgrade import (
-    UPGRADE_ACTOR,
     AbortRollback,
     HoldVersions,
     ReportDataRolledBack,
@@ -20,22 +19,33 @@ from engine.aggregates.upgrade import (
     Rollback,
 )
 from engine.aggregates.values.upgrade import Baseline, Member, Version
+from engine.eventlog.interfaces import EventLog
 from engine.eventlog.store import StateStore
 
 
-async def end_deployments(store: StateStore) -> None:
-    """Convert the deployments that versions up to 0.6 have recorded. Raises DriverError.
+async def end_deployments(store: StateStore) -> list[Command]:
+    """Return the commands that convert the deployments which versions up to 0.6 have recorded.
 
     Their snapshots become ordinary snapshots, and images that were rolled back stay held back. A
     rollback that had begun is handed over to the rollback workflow.
     """
-    for scope in store.log.live(LEGACY_DEPLOYMENTS):
-        commands = _commands(store.log.state(LEGACY_DEPLOYMENTS, scope), store.clock.now_ns())
-        await store.log.execute(*commands, cause=Cause(actor=UPGRADE_ACTOR, correlation="start-up"))
+    states = (store.log.state(LEGACY_DEPLOYMENTS, scope) for scope in store.log.live(LEGACY_DEPLOYMENTS))
+    return [command for state in states for command in _commands(state, store.clock.now_ns())]
+
+
+def give_up_rollbacks(log: EventLog) -> Iterator[tuple[str, list[Command]]]:
+    """Yield each project whose rollback is unfinished in a restored log, with the commands that end it for good."""
+    for scope in log.live(LEGACY_DEPLOYMENTS):
+        if (state := log.state(LEGACY_DEPLOYMENTS, scope)).rollback is not None:
+            yield scope.partition("/")[2], [*_kept_snapshots(state), EndDeployments(scope=scope)]
+
+
+def _kept_snapshots(state: LegacyState) -> list[Command]:
+    return [KeepSnapshot(reference=reference) for reference in dict.fromkeys(state.snapshots)]
 
 
 def _commands(state: LegacyState, now_ns: int) -> Iterator[Command]:
-    yield from (KeepSnapshot(reference=reference) for reference in dict.fromkeys(state.snapshots))
+    yield from _kept_snapshots(state)
     project = state.scope.removeprefix("project/")
     held = tuple(
         Version(service=member.service, settings="", images={"": image_id})
