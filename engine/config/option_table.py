@@ -111,9 +111,7 @@ def _refuse(
 
 ABSENT_FEATURES = ("time-namespaces",)
 """Features of dockerd that this engine lacks. Names that dockerd does not know have no effect there either."""
-FORMER_NAMES = {"upgrade-observation": "deployment-observation", "upgrades-kept": "deployments-kept"}
-"""The names that options had up to version 0.7, which still work as flags and as keys."""
-LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"} | {old: new for new, old in FORMER_NAMES.items()}
+LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"}
 
 OPTIONS: tuple[Option, ...] = (
     _option("host", Kind.LIST, "sockets to listen on: unix://, tcp://, fd://", key="hosts", short="H"),

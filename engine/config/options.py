@@ -25,7 +25,7 @@ from engine.config.daemon import (
     split_host,
     validate,
 )
-from engine.config.option_table import ABSENT_FEATURES, FORMER_NAMES, LEGACY_KEYS, OPTIONS, Kind, Option
+from engine.config.option_table import ABSENT_FEATURES, LEGACY_KEYS, OPTIONS, Kind, Option
 from engine.config.option_values import READERS, boolean
 from engine.config.undo import UNDO_VARIABLE, UndoConfig
 from engine.lib.gocompat import regexp
@@ -99,8 +99,6 @@ def engine_options(listed: Collection[str] | None = None) -> argparse.ArgumentPa
             add(*names, dest=option.flag, nargs="?", const=True, type=boolean, metavar="BOOL", about=help_text)
         elif option.kind in (Kind.TEXT, Kind.NUMBER, Kind.SIZE):
             add(*names, dest=option.flag, metavar=option.kind.name, about=help_text)
-            if option.flag in FORMER_NAMES:
-                add(f"--{FORMER_NAMES[option.flag]}", dest=option.flag, about=argparse.SUPPRESS)
         else:
             add(*names, dest=option.flag, action="append", metavar=option.kind.name, about=help_text)
     return parent

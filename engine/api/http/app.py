@@ -184,8 +184,6 @@ class EngineApp(QuartTrio):
                 self.check_root()
             if self.before_change is not None:
                 await self.before_change(request.action)
-        if request.query_string and "at" in request.args:  # A question about the past must not get the present.
-            raise Rejected(Reason.INVALID, "the parameter `at` is no longer supported: use `replay at`")
         return None
 
 

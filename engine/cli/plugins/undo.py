@@ -133,7 +133,6 @@ PLUGIN = Command(
         Argument("--dry-run", "check and print what would happen, and change nothing"),
         Argument("--as", "restore one object under another name", "NEW_NAME"),
         Argument("--replace", "replace the objects that now have these names; they are kept for another undo"),
-        Argument("--new-subnets", "no effect: a network whose automatic subnet was taken always gets another"),
         Argument(
             "--type",
             "container, network, volume, image or project, if the name is ambiguous",

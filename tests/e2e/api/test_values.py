@@ -74,9 +74,3 @@ def test_import_refuses_a_local_path_as_its_url(engine: Engine) -> None:
     assert engine.request("POST", "/images/create?fromSrc=%2Fdata%2Ffile.tar")[0] == 400
     status, body = engine.request("POST", "/images/create?fromSrc=%252Fdata%252Ffile.tar&repo=bad")
     assert (status, "invalid URL escape" in str(body)) == (400, True)
-
-
-def test_a_request_about_the_past_is_not_answered_with_the_present(engine: Engine) -> None:
-    status, body = engine.request("GET", "/containers/json?at=10m")
-    assert status == 400
-    assert b"use `replay at`" in body

@@ -169,7 +169,7 @@ def test_rules_decide_by_user_group_and_certificate_and_denials_are_recorded(eng
         assert remote(engine, folder, "ci", "create", "--name", "job", "busybox").returncode == 0
         assert "rule careful denies container.remove" in remote(engine, folder, "ci", "rm", "job").stderr
         assert "no rule allows container.list" in remote(engine, folder, "carol", "ps").stderr
-        for request in ("GET /containers/job/json?at=now", "GET /containers/job/attach/ws", "POST /grpc", "GET /info"):
+        for request in ("GET /containers/job/attach/ws", "POST /grpc", "GET /info"):
             assert as_user(engine, 65534, [], request) == 403
         assert as_user(engine, 65534, [], "GET /containers/job/top") == 409
         assert [as_user(engine, 65534, [], request) for request in ("GET /drift", "POST /drift/check")] == [200, 403]

@@ -120,7 +120,7 @@ def test_a_network_gets_another_subnet_if_its_automatic_one_was_taken(engine: En
     remove(engine, "1.1", "/containers/web?force=1", "/networks/front")
     engine.cli("network", "create", "other")
     assert engine.json("/networks/other")["IPAM"]["Config"] == ipam["Config"]
-    answer = json.loads(engine.out("undo", "front", "--new-subnets", "--dry-run", "--json"))
+    answer = json.loads(engine.out("undo", "front", "--dry-run", "--json"))
     assert answer["Warnings"]
     answer = engine.post("/undo/restore")
     taken, pool = (engine.json(f"/networks/{name}")["IPAM"]["Config"][0] for name in ("other", "front"))

@@ -138,7 +138,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     etc = copy_of_etc(folder / "etc", subuid=ids, subgid=ids)
     (etc / "resolv.conf").unlink(missing_ok=True)  # It may be a link to a file of the machine.
     (etc / "resolv.conf").write_text(f"nameserver {NAME_SERVER}\n")
-    flags = (config_flag(folder), "--live-restore", "--deployment-observation=1")
+    flags = (config_flag(folder), "--live-restore", "--upgrade-observation=1")
     with contextlib.closing(Engine(*flags, etc=etc)) as engine:
         engine.source = former
         engine.start()

@@ -201,7 +201,9 @@ def test_a_misspelled_rule_is_found_before_a_start(
     assert "no action matches a.b" in capsys.readouterr().err
 
 
-def test_the_former_names_of_options_still_work() -> None:
-    arguments = options.parser().parse_args(["--deployment-observation=7"])
-    config = options.with_text(arguments, '{"deployments-kept": 2}')
-    assert (config.upgrade_observation_s, config.upgrades_kept) == (7, 2)
+def test_the_former_names_of_options_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (file := tmp_path / "daemon.json").write_text('{"deployments-kept": 2}')
+    assert main(["dry-run", "--config-file", str(file)]) == 1
+    assert "deployments-kept" in capsys.readouterr().err
+    with pytest.raises(SystemExit):
+        options.parser().parse_args(["--deployment-observation=7"])
