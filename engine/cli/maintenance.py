@@ -12,8 +12,6 @@ import trio
 
 from engine.aggregates.snapshot import SnapshotStatus
 from engine.aggregates.swarm.membership import AddressRequest
-from engine.aggregates.values.container.compose import PROJECT_LABEL, project_of
-from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SNAPSHOT_LABEL
 from engine.aggregates.values.volume.folders import Folder
 from engine.cli.doctor import unix_socket
 from engine.cli.migration import migrate
@@ -104,22 +102,6 @@ def _check_no_restore_on_share(views: Views) -> None:
             raise ConfigError(f"{problem}. Wait for it, or if it has failed, follow the advice in `docker info`.")
 
 
-def _projects_that_relied_on_compose_up(views: Views) -> list[str]:
-    """Return the projects that have the labels with which version 0.6 protected a plain `docker compose up`.
-
-    `ishmael.snapshot` is still in use, so it counts only until `docker upgrade` has run in the project.
-    """
-    labelled = [(project_of(state.config.labels), state.config.labels or {}) for state in views.containers]
-    in_use = {project for project, _ in labelled if project}
-    labelled += [(state.labels.get(PROJECT_LABEL, ""), state.labels) for state in views.volumes]
-    projects = {
-        project
-        for project, labels in labelled
-        if ON_FAILED_UPDATE_LABEL in labels or (SNAPSHOT_LABEL in labels and views.upgrades.get(project) is None)
-    }
-    return sorted(projects & in_use)
-
-
 def _dry_run(config: DaemonConfig) -> Iterator[str]:
     root = Path(config.data_root)
     if not exists(root / "events.db"):
@@ -139,13 +121,6 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
         yield f"{verb}: {', '.join(running)}"
     if unfinished := sorted(state.name for state in views.containers if state.starting or state.stop):
         yield f"It would finish starting or stopping: {', '.join(unfinished)}"
-    if projects := _projects_that_relied_on_compose_up(views):
-        names = ", ".join(projects)
-        yield f"Warning: `docker compose up` no longer takes snapshots or rolls back. This concerns: {names}"
-        yield (
-            f"Update them with `docker upgrade`. After the installation, remove the label {ON_FAILED_UPDATE_LABEL}, "
-            "and run `docker upgrade --dry-run` in each of them."
-        )
     if is_supervisor_outdated and running and config.live_restore:
         yield "Warning: the supervisor of these containers is from another build, and stays while any of them runs."
         yield "Some fixes wait for the new one. After the installation, `ishmaeld finish-upgrade` replaces it."

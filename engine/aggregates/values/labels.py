@@ -15,10 +15,6 @@ SNAPSHOT_LABEL = "ishmael.snapshot"
 """On a service: the paths that its snapshots include at any size, and with a minus those that they leave out."""
 ON_REPLACE = "on-replace"
 """The value that `ishmael.snapshot` had on a volume up to version 0.6. It is accepted and ignored."""
-_IGNORED_ENTRIES = ("", "all", "skip")
-"""`all` and `skip` had a meaning up to version 0.6."""
-ON_FAILED_UPDATE_LABEL = "ishmael.on-failed-update"
-"""Had an effect up to version 0.6."""
 ON_EXEC_DISCONNECT_LABEL = "ishmael.on-exec-disconnect"
 """On a container: with `kill`, an exec is killed when its client disconnects."""
 _OF_CONTAINERS = (
@@ -35,10 +31,7 @@ def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...
     """Yield a warning for each label of a container that looks like an instruction to the engine, but is unknown."""
     known = (*_OF_CONTAINERS, *also_known)
     for name in _unknown(labels, known):
-        if name == ON_FAILED_UPDATE_LABEL:
-            yield f"The label {name} no longer has an effect. Only `docker upgrade` takes a failed update back."
-        else:
-            yield f"The label {name} has no effect. The engine's labels for containers are {', '.join(known)}."
+        yield f"The label {name} has no effect. The engine's labels for containers are {', '.join(known)}."
 
 
 def included_paths(labels: Mapping[str, str]) -> list[str]:
@@ -59,7 +52,7 @@ def excluded_paths(labels: Mapping[str, str]) -> list[str]:
 
 def _snapshot_entries(labels: Mapping[str, str]) -> list[str]:
     entries = (entry.strip() for entry in labels.get(SNAPSHOT_LABEL, "").split(","))
-    return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry not in _IGNORED_ENTRIES))
+    return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry))
 
 
 def check_volume_labels(labels: Mapping[str, str]) -> None:

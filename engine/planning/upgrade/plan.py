@@ -26,7 +26,7 @@ from engine.aggregates.values.container.compose import (
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import ImageID, short
 from engine.aggregates.values.image.reference import parse
-from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, SOURCE_LABEL, VERSION_LABEL
+from engine.aggregates.values.labels import SOURCE_LABEL, VERSION_LABEL
 from engine.aggregates.values.upgrade import Baseline, ExitCode, Omission, TagMove, Version
 from engine.aggregates.values.volume.folders import Data, is_within, overlap
 from engine.formats.project.inventory import Category, Inventory, Method
@@ -554,11 +554,7 @@ class UpgradePlan:
 
         Whether the snapshot can be taken, and whether a rollback would succeed, is checked elsewhere.
         """
-        for name, service in self._wanted.items():
-            if (value := service.labels.get(ON_FAILED_UPDATE_LABEL)) in ("rollback", "none"):
-                text = f"{name} has `{ON_FAILED_UPDATE_LABEL}: {value}`, but a failed upgrade now restores the data too"
-                advice = "Remove that label. If the data must not go back, also use `docker upgrade --no-rollback`."
-                yield refusal(f"label {name}", text, advice)
+        for name in self._wanted:
             if name in self.services and not self._request.dry_run and (missing := self.missing_images(name)):
                 text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
                 yield refusal(f"image {name}", text, "Pull or build that image.")

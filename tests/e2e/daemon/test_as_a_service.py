@@ -111,24 +111,6 @@ def test_a_slow_request_is_answered_before_the_engine_ends(engine: Activated) ->
     assert b"connection: close" in answer
 
 
-@pytest.mark.slow
-def test_a_dry_run_names_the_projects_that_compose_up_no_longer_protects(engine: Activated) -> None:
-    def create(project: str, *options: str) -> None:
-        labels = (f"--label=com.docker.compose.{key}" for key in (f"project={project}", "config-hash=1"))
-        engine.cli("create", *labels, *options, "busybox", "true")
-
-    create("plain")
-    assert "no longer" not in run(engine.command("dry-run")).stdout
-
-    create("wiki", "--label=ishmael.on-failed-update=rollback")
-    create("shop", "--label=ishmael.snapshot=/data")
-    engine.cli(
-        "volume", "create", "--label=com.docker.compose.project=blog", "--label=ishmael.snapshot=on-replace", "pages"
-    )
-    create("blog", "--volume=pages:/pages")
-    assert "rolls back. This concerns: blog, shop, wiki\n" in run(engine.command("dry-run")).stdout
-
-
 def test_a_dry_run_names_the_event_of_a_newer_version(tmp_path: Path) -> None:
     async def write() -> None:
         async with counters(tmp_path).running() as log:

@@ -522,9 +522,8 @@ def test_compose_up_takes_no_snapshot_and_undo_brings_back_what_it_has_replaced(
     site = deploy(shop())
     site.app |= {"command": "false", "labels": {"ishmael.on-failed-update": "rollback"}}
     site.write()
-    assert "no longer has an effect" in site.compose.run("up", "-d").stderr
+    assert "has no effect" in site.compose.run("up", "-d").stderr
     assert (site.engine.json("/snapshots"), site.health()) == ([], 200)
     assert "`docker undo --replace`" in site.engine.cli("rollback", "shop", check=False).stderr
     site.engine.cli("undo", "--replace")
     site.check_first_version()
-    assert "Remove that label" in site.upgrade(1)

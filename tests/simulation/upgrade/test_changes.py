@@ -225,15 +225,14 @@ def test_a_project_that_could_not_be_rolled_back_is_refused(tell: Any) -> None:
     tell(story, {})
 
 
-@pytest.mark.parametrize(("value", "exit_code"), [("rollback", 1), ("none", 1), ("rollback-with-data", 0)])
-def test_a_label_that_meant_to_leave_the_data_refuses_the_run(tell: Any, value: str, exit_code: int) -> None:
+def test_the_service_labels_of_version_0_6_only_get_warnings(tell: Any) -> None:
     async def story(shop: Shop) -> None:
-        labels = {"ishmael.on-failed-update": value, "ishmael.snapshot": "all"}
-        _, output = await started_by(shop, changed(SHOP, "wiki", labels=labels), exit_code)
-        assert ("--no-rollback" in output) == bool(exit_code)
+        labels = {"ishmael.on-failed-update": "rollback", "ishmael.snapshot": "skip"}
+        names, output = await started_by(shop, changed(SHOP, "wiki", labels=labels))
+        assert "wiki" in names and "has no effect for skip" in output
         body = {"Image": SHOP["wiki"].image, "Labels": labels}
-        (warning,) = (await shop.world.ask("POST", "/containers/create", body, status=201)).json["Warnings"]
-        assert "no longer has an effect" in warning
+        unknown, unmatched = (await shop.world.ask("POST", "/containers/create", body, status=201)).json["Warnings"]
+        assert "ishmael.on-failed-update has no effect" in unknown and "has no effect for skip" in unmatched
 
     tell(story)
 

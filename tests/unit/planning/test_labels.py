@@ -8,7 +8,7 @@ from engine.aggregates.values.labels import check_volume_labels
 from engine.lib.errors import Rejected
 from engine.planning.container.labels import label_warnings
 
-VALID = {"ishmael.on-unhealthy": "restart", "ishmael.hold-ports": "10s", "ishmael.snapshot": "skip", "ishmael.keep": ""}
+VALID = {"ishmael.on-unhealthy": "restart", "ishmael.hold-ports": "10s", "ishmael.snapshot": "", "ishmael.keep": ""}
 
 
 @pytest.mark.parametrize(
