@@ -189,7 +189,7 @@ def _query_engine(socket_path: str, *, repair: bool, confirmed: Sequence[str] = 
     if not any(condition.kind == "damage" for condition in conditions):  # Otherwise the engine is read-only.
         try:
             outcomes += msgspec.json.decode(_request(socket_path, "POST", "/drift/check"), type=tuple[Outcome, ...])
-        except ConfigError:  # It is forbidden, or an older engine still runs.
+        except ConfigError:  # It is forbidden.
             print("Warning: no container was tried, because the engine did not allow drift.check", file=sys.stderr)
     return outcomes, _conditions(socket_path)
 

@@ -34,11 +34,10 @@ def plan_rewrite(current: str, digests: str, wanted: str) -> Rewrite | None:
 
     Args:
         current: The content of the container's file.
-        digests: The content of DIGEST_FILE. It is "" if an older engine version has started the container. Then an
-            edit cannot be ruled out.
+        digests: The content of DIGEST_FILE.
         wanted: The text that a start would write now.
     """
-    if digests == digest_line(wanted) or (not digests and current == wanted):
+    if digests == digest_line(wanted):
         return None
     if digest_line(current) not in digests:
         return Rewrite(is_edited=True, interim_digests=digests)

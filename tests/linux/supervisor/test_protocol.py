@@ -45,18 +45,17 @@ async def test_a_supervisor_of_another_version_is_reported_and_keeps_its_contain
     assert await port.runtime.list() == before
 
 
-@pytest.mark.parametrize("extensions", [{}, {"extensions": ("idmap",)}], ids=["0.1", "0.2"])
-async def test_a_supervisor_from_before_0_3_is_not_taken_over(
-    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch, extensions: dict[str, tuple[str, ...]]
+async def test_a_supervisor_from_before_0_6_is_not_taken_over(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sleeper(port)
     before = await port.runtime.list()
-    hello = {"protocol": 1, "pid": 7, "copier": 0, "spare": False, **extensions}
+    hello = {"protocol": 1, "pid": 7, "copier": 0, "spare": False, "extensions": wire.EXTENSIONS}
     monkeypatch.setattr(connection_module, "_greet", AsyncMock(return_value=hello))
     upgraded = Connection(port.runtime._connection._exec_root, port.runtime._connection._data_root)
-    with pytest.raises(ConfigError, match=r"is from a version before 0\.3.* keep running"):
+    with pytest.raises(ConfigError, match=r"is from a version before 0\.6.* keep running"):
         await check_supervisor(DaemonConfig(exec_root=upgraded._exec_root, data_root=upgraded._data_root))
-    with pytest.raises(DriverError, match=r"before 0\.3"):
+    with pytest.raises(DriverError, match=r"before 0\.6"):
         await upgraded.open()
     assert await port.runtime.list() == before
 

@@ -248,14 +248,6 @@ def hosts(
     return _HOSTS_IPV4 + (_HOSTS_IPV6 if ipv6 else "") + "".join(lines)
 
 
-def is_generated(text: str) -> bool:
-    """Return whether a resolv.conf looks as the engine wrote it, so that nobody seems to have replaced or extended it.
-
-    The test is that the text begins with the engine's header and ends with a comment line.
-    """
-    return text.startswith(_HEADER) and text.splitlines()[-1].startswith("#")
-
-
 def patched(text: str, old: str, new: str) -> str:
     """Update a generated file such as /etc/hosts without losing the lines that someone else has added.
 

@@ -56,8 +56,6 @@ OUTDATED_POLL_S = 0.1
 """How often an outdated supervisor without containers is asked whether it has written their last output."""
 READ_ONLY_VERBS = (HELLO.name, LIST.name)
 """Requests that do not count as work."""
-REQUIRED_EXTENSIONS = frozenset(("idmap", "cgroup delegation"))
-"""Every supervisor since version 0.3 has these. One that lacks any is not taken over."""
 
 
 class SupervisorError(Exception):
@@ -136,8 +134,8 @@ def _require_version(hello: HelloReply) -> None:
     version = _protocol_version(hello)
     if version != wire.PROTOCOL_VERSION:
         problem = f"has protocol version {version}, and this engine needs version {wire.PROTOCOL_VERSION}"
-    elif not REQUIRED_EXTENSIONS.issubset(hello.get("extensions", ())):
-        problem = "is from a version before 0.3, which this engine cannot take over"
+    elif "build" not in hello:
+        problem = "is from a version before 0.6, which this engine cannot take over"
     else:
         return
     remedy = "its containers keep running; stop them and any plugins with the engine that started them, or reboot"

@@ -151,14 +151,12 @@ class NetworkConnections:
         await self._ports.abandon(state, leaving)
         run = state.run
         state = self._store.container(state.container_id)
+        had_routes_or_ports = any(join.default_routes or join.default_route or join.ports for join in leaving)
+        if state.run != run or not had_routes_or_ports:
+            return ()
         leaving_ids = {join.endpoint.network_id for join in leaving}
         staying = [endpoint for endpoint in state.endpoints if endpoint.network_id not in leaving_ids]
         planned = joins(staying, state.networks, (), self._store.views.networks)
-        had_routes_or_ports = any(join.default_routes or join.default_route or join.ports for join in leaving)
-        # Version 0.3.0 did not prefer a dual-stack network, so a container that it started may use another gateway.
-        may_have_had_route = any(len(join.default_routes) > 1 for join in planned)
-        if state.run != run or not (had_routes_or_ports or may_have_had_route):
-            return ()
         earlier = gateways_of(joins_of(state, self._store.views.networks))
         try:
             for gateway in (join for join in planned if join.default_routes):

@@ -83,14 +83,8 @@ class EtcFiles:
         """
         container_id = state.container_id
         servers = await self._names.name_servers(state, endpoints)
-        if await self._folders.read(container_id, DIGEST_FILE):
-            async with self.rewriting_resolv_conf(state, endpoints, servers):
-                pass
-        else:  # An earlier version has started the container.
-            conf = self._resolv_conf(state, endpoints, servers)
-            await self._folders.edit(
-                container_id, "resolv.conf", lambda text: conf if render.is_generated(text) else text
-            )
+        async with self.rewriting_resolv_conf(state, endpoints, servers):
+            pass
         old = self._hosts(state, state.endpoints)
         new = self._hosts(state, endpoints)
         await self._folders.edit(container_id, "hosts", lambda text: render.patched(text, old, new))

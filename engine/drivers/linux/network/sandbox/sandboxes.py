@@ -557,7 +557,7 @@ def _interfaces(pid: int) -> set[str]:
 def _link_with(inside: socket.socket, endpoint: Endpoint) -> links.Link | None:
     """Find an endpoint's interface by its alias, because the names have gaps after a disconnect.
 
-    A bridge's veth has no alias, nor has a link that an earlier version made. Those are found by their address.
+    A bridge's veth has no alias, and is found by its address.
     """
     candidates = links.all_links(inside)
     marked = next((link for link in candidates if link.alias == endpoint.endpoint_id), None)

@@ -4,8 +4,8 @@ The engine sends `(sequence, verb, arguments)`, and the supervisor replies `(seq
 an `ErrorReply` if `ok` is false. A `Notification` is sent as the value of a reply with the sequence 0.
 
 A change here or in plans.py needs a new `wire.PROTOCOL_VERSION`, unless it adds something that an older receiver
-ignores or refuses and a newer one can do without, or that is listed in `wire.EXTENSIONS`. The frames above and the
-requests `hello`, `leave` and `shutdown` never change, so that an engine can recognize a supervisor of any version.
+ignores or refuses and a newer one can do without. The frames above and the requests `hello`, `leave` and `shutdown`
+never change, so that an engine can recognize a supervisor of any version.
 
 The supervisor imports this module only under TYPE_CHECKING, because it does not load `typing`.
 """
@@ -34,7 +34,7 @@ class HelloReply(TypedDict):
         copier: The copier's pid; 0 while there is none.
         spare: Nothing would be lost if it ended now.
         extensions: The supervisor's `wire.EXTENSIONS`.
-        build: Identifies its code (drivers/linux/builds.py). Versions up to 0.5 do not send it.
+        build: Identifies its code (drivers/linux/builds.py). A supervisor without it is too old to be taken over.
     """
 
     protocol: int

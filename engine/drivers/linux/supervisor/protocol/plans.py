@@ -139,10 +139,7 @@ class FilterPlan(TypedDict):
 
 
 class ProcessPlan(Confinement, FilterPlan):
-    """A program and its user. Capabilities are bit masks, and `umask` is -1 if it stays unchanged.
-
-    Supervisors up to 0.5.0 ignore `prints_exec_error` (see `Launch`), and fail the start.
-    """
+    """A program and its user. Capabilities are bit masks, and `umask` is -1 if it stays unchanged."""
 
     args: list[str]
     env: list[str]
@@ -261,16 +258,13 @@ class CheckpointPlan(TypedDict):
 
 
 class ExecPlan(TypedDict):
-    """An additional process. The supervisor adds the last four, which are the container's.
-
-    Engines up to 0.3.0 do not send `is_probe`, and their supervisors ignore it.
-    """
+    """An additional process. The supervisor adds the last four, which are the container's."""
 
     container_id: str
     exec_id: str
     run: int
     container_pid: int
-    is_probe: NotRequired[bool]
+    is_probe: bool
     document: bytes
     keyring: bytes
     oom_score_adj: int | None

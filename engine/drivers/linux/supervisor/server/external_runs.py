@@ -78,7 +78,7 @@ class ExternalRuns:
         """Start an additional process."""
         assert target.bundle is not None
         process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
-        process.is_probe = plan.get("is_probe", False)
+        process.is_probe = plan["is_probe"]
         process.bundle = target.bundle
         process.callers = [caller]
         document = f"{target.bundle.path}/{process.exec_id}.json"

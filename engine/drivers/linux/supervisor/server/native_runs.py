@@ -82,7 +82,7 @@ class NativeRuns:
     def execute(self, target: Process, plan: ExecPlan) -> Process:
         """Begin an additional process in the container whose first process is `target`. Raises OSError."""
         process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
-        process.is_probe = plan.get("is_probe", False)
+        process.is_probe = plan["is_probe"]
         process.pid_namespace_owner = target.pid_namespace_owner
         plan["process"] = {**plan["process"], **target.filter}
         plan["user_namespace"] = target.user

@@ -288,7 +288,7 @@ class Supervisor:
         if (container_id, plan["exec_id"], target.run) in self._table.exits:
             return 0
         self._table.require_first_processes({plan["container_pid"] or target.pid: container_id})
-        if plan.get("is_probe") and self._table.killed_execs(container_id) >= KILLED_EXECS_MAX:
+        if plan["is_probe"] and self._table.killed_execs(container_id) >= KILLED_EXECS_MAX:
             raise TimeoutError(errno.ETIMEDOUT, "earlier processes were killed, but still wait in the kernel")
         if target.bundle is not None:
             self._external.execute(call, target, plan)
