@@ -44,7 +44,6 @@ def _finish(client: httpx.Client, *, dry_run: bool, force: bool) -> None:
     if status["Outdated"] and not status["Replacing"]:
         plan = _document(client.post("/supervisor/replace", params={"dry-run": True}))
         _print_plan(plan)
-        print("Afterwards, going back to version 0.5.0 or earlier needs the backup of the log.")
         if dry_run:
             return
         if not force:

@@ -100,8 +100,6 @@ def restore(
     yield f"Restored. The former log is in {set_aside}."
     if newer:
         yield f"The files of {ids} are in {' and '.join(map(str, places))}. Delete them when you no longer need them."
-    if (exposed := root / "containers" / f".{set_aside.name}") in places:
-        yield f"Versions up to 0.4 would delete {exposed}. Move it elsewhere before you start one."
     yield from (_why_held(state, writers) for state, writers in held)
     if not is_present_intact:
         yield "The former log is damaged or missing, so changes of data by newer containers could not be checked."
@@ -164,7 +162,7 @@ def _why_held(state: ContainerState, writers: Sequence[str]) -> str:
 def _set_aside(folders: Sequence[Path], set_aside: Path) -> list[Path]:
     """Move the folders of containers out of the engine's sight, and return the places in which they are.
 
-    Versions up to 0.4 delete the folder of a container that their log does not know, and all delete a removed one's.
+    The engine would delete the folder of a container that the restored log has as removed.
 
     Raises:
         ConfigError: One cannot be moved. The others are back in their places then.
