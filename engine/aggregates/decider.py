@@ -31,7 +31,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     NAME: ClassVar[str]
     SCHEMA: ClassVar[int] = 1
-    PROTOCOL: ClassVar[int] = 1
+    PROTOCOL: ClassVar[int] = 2
     RETENTION: ClassVar[Retention] = Retention.PERMANENT
 
 

@@ -212,7 +212,6 @@ class ClusterProtocolRaised(Event, frozen=True, kw_only=True):
     """The swarm's protocol version was raised. From now on, nodes that do not support this version are refused."""
 
     NAME: ClassVar[str] = "cluster.protocol_raised"
-    PROTOCOL: ClassVar[int] = 2
     protocol: int
 
 

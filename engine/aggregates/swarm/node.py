@@ -23,11 +23,8 @@ NO_ASSIGNMENTS = "it reaches no manager that can tell it its tasks"
 STRANDED = "its host no longer has the address that it advertises"
 DISK_FULL = "it cannot write to its disk: no space left on device"
 CANNOT_START = "it cannot start containers; `docker info` on the node says why"
-PROBLEMS = {NO_ASSIGNMENTS: 1, STRANDED: 1, DISK_FULL: 1, CANNOT_START: 2}
-"""Further reasons, which a node reports itself: it sends heartbeats, but cannot work.
-
-Each comes with the version that the swarm needs for it.
-"""
+PROBLEMS = frozenset((NO_ASSIGNMENTS, STRANDED, DISK_FULL, CANNOT_START))
+"""Further reasons, which a node reports itself: it sends heartbeats, but cannot work."""
 
 
 class NodeCommand(Command, frozen=True, kw_only=True):

@@ -13,8 +13,6 @@ from engine.projections.swarm.views import SwarmViews
 EGRESS_LABEL = "ishmael.egress"
 USERNS_LABEL = "ishmael.userns"
 LABELS = (EGRESS_LABEL, USERNS_LABEL)
-_PROTOCOL = 2
-"""The swarm version that these labels need. An older node would run the tasks without their protection."""
 _OTHERS_MAY_READ = 0o004
 
 
@@ -34,8 +32,6 @@ def check_confinement(views: SwarmViews, spec: ServiceSpec) -> None:
     container = spec.container
     for name in LABELS:
         require(name not in spec.labels, f"{name} must be a label of the containers, not of the service")
-        if name in container.labels:
-            views.require_protocol(_PROTOCOL, f"the label {name}")
     if USERNS_LABEL in container.labels:
         require(container.labels[USERNS_LABEL] == "auto", f"the label {USERNS_LABEL} can only be auto")
         for reference in container.references:

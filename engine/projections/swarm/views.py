@@ -21,7 +21,7 @@ from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm.secret import SecretState
 from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.volume import ClusterVolumeState
-from engine.aggregates.values.swarm.cluster import PROTOCOL, refused
+from engine.aggregates.values.swarm.cluster import OLDEST_PROTOCOL, PROTOCOL, refused
 from engine.lib.errors import Reason, Rejected
 from engine.projections.base import Projection
 from engine.projections.states import States
@@ -149,14 +149,10 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def protocol(self) -> int:
         """The swarm's version: the lowest of its nodes, including those that are down. It never falls."""
-        recorded = self.swarm.protocol if self.swarm is not None else 1
+        recorded = max(self.swarm.protocol if self.swarm is not None else 0, OLDEST_PROTOCOL)
         if recorded >= PROTOCOL:
             return recorded
         return max(recorded, min([PROTOCOL, *(state.description.protocol for state in self.nodes)]))
-
-    def knows_problem(self, message: str) -> bool:
-        """Whether a node's report that it cannot work has a reason that all managers understand."""
-        return message in node.PROBLEMS and node.PROBLEMS[message] <= self.protocol
 
     def awaits_routes(self, state: NodeState) -> bool:
         """Whether a node may become ready only with its routes, because clients of the routing mesh would be refused.

@@ -13,6 +13,7 @@ import trio
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.swarm.cluster import EndRootRotation
 from engine.aggregates.swarm.node import (
+    PROBLEMS,
     STOPPED,
     STRANDED,
     MoveNode,
@@ -139,7 +140,7 @@ class LocalNode:
             ready.description,
             ready.address,
         )
-        if self._replica.views.knows_problem(reason := self.down_reason):
+        if (reason := self.down_reason) in PROBLEMS:
             if reason != node.message:
                 reports.append(ReportNodeDown(node_id=node.id, at=ready.at, message=reason))
         elif may_be_ready and not is_recorded:

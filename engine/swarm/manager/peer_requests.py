@@ -102,8 +102,9 @@ class PeerRequests:
         node_id = self._check_member(connection.identity).node_id
         if hello.history is not None:
             self._check_history(hello.history)
-        if (swarm := self._replica.views.swarm) is not None and hello.protocol < swarm.protocol:
-            raise _forbidden(TOO_OLD.format(swarm.protocol))
+        views = self._replica.views
+        if views.swarm is not None and hello.protocol < views.protocol:
+            raise _forbidden(TOO_OLD.format(views.protocol))
         leader = self._log.leader
         address = self._replica.leader_address
         if leader is not None and leader != self._log.id and address in hello.unreachable:

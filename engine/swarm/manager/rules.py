@@ -16,7 +16,7 @@ from engine.aggregates.swarm.service import CreateService, RollBackService, Upda
 from engine.aggregates.swarm.volume import CreateClusterVolume
 from engine.aggregates.values.network.drivers import DEFAULT_IPAM
 from engine.aggregates.values.network.subnet import claim_subnet
-from engine.aggregates.values.swarm.cluster import NodeID, Role, refused
+from engine.aggregates.values.swarm.cluster import OLDEST_PROTOCOL, NodeID, Role, refused
 from engine.planning.swarm.networks import check_one_ingress, remove_swarm_network
 from engine.planning.swarm.references import resolved_spec
 from engine.planning.swarm.volume_requests import resolved_secrets
@@ -68,7 +68,7 @@ class SwarmRules:
                 self.check_demotion(command.node_id)
 
     def check_event(self, event: Event) -> None:
-        if event.PROTOCOL > 1:
+        if event.PROTOCOL > OLDEST_PROTOCOL:
             self._views.require_protocol(event.PROTOCOL, f"the event {event.NAME}")
 
     def check_demotion(self, node_id: NodeID) -> None:

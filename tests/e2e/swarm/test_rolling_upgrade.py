@@ -3,14 +3,13 @@
 import contextlib
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from engine.aggregates.values.swarm.cluster import PROTOCOL
 from tests.sampling import only_in_trial
-from tests.support.engine import ROOT, Engine
+from tests.support.engine import ROOT, Engine, python_of
 from tests.support.services import add_client, ask, create, running
 from tests.support.swarm import Hosts, nodes
 
@@ -41,7 +40,7 @@ def has_new_version(manager: Engine) -> bool:
 
 def protocol_of(source: Path) -> int:
     program = "from engine.aggregates.values.swarm.cluster import PROTOCOL; print(PROTOCOL)"
-    return int(subprocess.check_output([sys.executable, "-c", program], cwd=source))
+    return int(subprocess.check_output([python_of(source), "-c", program], cwd=source))
 
 
 @pytest.mark.timeout(900)

@@ -2,9 +2,7 @@
 
 import pytest
 
-from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.task import TaskState
-from engine.aggregates.values.swarm.cluster import PROTOCOL
 from engine.lib.errors import Rejected
 from engine.planning.swarm.assignment.containers import container_request
 from engine.planning.swarm.references import resolved_spec
@@ -21,11 +19,6 @@ def confined(labels: dict[str, str] = BOTH, **fields: object) -> dict[str, objec
 def test_the_labels_become_security_options() -> None:
     request = container_request(TaskState(id="t"), spec_of(**confined()), {}, {})
     assert request.host.security_opt == ("egress=none", "userns=auto")
-
-
-def test_no_service_is_confined_while_an_older_node_would_ignore_it() -> None:
-    with pytest.raises(Rejected, match=r"ishmael\.egress needs version 2 of the swarm: upgrade or remove node n0"):
-        resolved_spec(ModelSwarm().views, spec_of(**confined()))
 
 
 @pytest.mark.parametrize(
@@ -45,7 +38,6 @@ def test_no_service_is_confined_while_an_older_node_would_ignore_it() -> None:
 def test_a_protection_that_cannot_be_given_refuses_the_service(fields: dict, message: str) -> None:
     model = ModelSwarm()
     model.add_network("net", "10.1.0.0/24")
-    model.put("cluster:c", SwarmState(id="c", protocol=PROTOCOL))
     resolved_spec(model.views, spec_of(**confined()))
     with pytest.raises(Rejected, match=message):
         resolved_spec(model.views, spec_of(**fields))

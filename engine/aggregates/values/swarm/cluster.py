@@ -20,11 +20,13 @@ ConfigID = NewType("ConfigID", str)
 """25 digits in base 36, like all identifiers of a cluster."""
 
 PROTOCOL = 2
-"""The newest version of a swarm that this engine knows. Release 0.2.0 has version 1, and does not report it.
+"""The newest version of a swarm that this engine knows.
 
 Raise it with each release that adds an event, a message or a meaning which older nodes would get wrong
 (docs/internals/design/cluster.md, "The swarm's version").
 """
+OLDEST_PROTOCOL = 2
+"""The oldest version that this engine works with. An older swarm is raised to it, and an older node is refused."""
 ID_LENGTH = 25
 ID_BYTES = 16
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"

@@ -15,6 +15,7 @@ from engine.aggregates.decider import Command
 from engine.aggregates.swarm.node import (
     LEFT,
     NO_ASSIGNMENTS,
+    PROBLEMS,
     SILENT,
     STOPPED,
     MoveNode,
@@ -216,7 +217,7 @@ class NodeSessions:
             await self._execute(MoveNode(node_id=node_id, at=at, address=report.advertise))
         if report.problem == NO_ASSIGNMENTS and self._attention.attentive_s < ASSIGNMENTS_S:
             return False  # It may be this manager that was too slow to serve them.
-        if not self._views.knows_problem(report.problem):
+        if report.problem not in PROBLEMS:
             if report.has_routes or not self._views.awaits_routes(node):
                 await self._record_ready(node, report, remote)
         elif node.message != report.problem and self._allowance.spend(node_id):
