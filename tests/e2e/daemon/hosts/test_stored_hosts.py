@@ -1,6 +1,6 @@
 """This engine takes over the projects, snapshots, upgrades and backups that each release has stored.
 
-hosts/__main__.py says what such a host has.
+__main__.py says what such a host has.
 """
 
 import json
