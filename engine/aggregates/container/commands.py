@@ -102,6 +102,7 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
     checkpoint: str = ""
     """The name of the checkpoint from which the processes are restored, or ""."""
     at_boot: bool = False
+    brought_forward: bool = False
     dependencies: tuple[Dependency, ...] = ()
     """See `ContainerStartRequested`."""
 
@@ -209,6 +210,7 @@ class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
     exit_code: int
     port_program: str = ""
     transient: bool = False
+    lost_bind: str = ""
 
 
 class StopContainer(ContainerCommand, frozen=True, kw_only=True):

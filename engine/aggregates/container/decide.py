@@ -144,6 +144,7 @@ def _start(state: ContainerState, command: c.StartContainer) -> Events:
             networks=command.networks,
             checkpoint=command.checkpoint,
             at_boot=command.at_boot,
+            brought_forward=command.brought_forward,
             dependencies=command.dependencies,
         ),
     )

@@ -127,6 +127,8 @@ class ContainerStartRequested(Event, frozen=True, kw_only=True):
     """The name of the checkpoint from which the processes are restored, or ""."""
     at_boot: bool = False
     """The restart policy starts an exited container because the engine has started."""
+    brought_forward: bool = False
+    """A client has asked for a start that the restart policy had scheduled for later."""
     dependencies: tuple[Dependency, ...] = ()
     """The dependencies of a start by the restart policy. If one is still pending, the wait for it has timed out."""
 
@@ -194,6 +196,8 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
         transient: The cause may be temporary, such as a port in use, so a start by the restart policy is retried.
         before_runtime: The start failed before the runtime tried to execute the command. If the container has a
             non-zero exit code from an earlier run, it keeps that code.
+        lost_bind: The source of a bind that lacks what it had at the last start, and for which the restart policy
+            waits.
     """
 
     NAME: ClassVar[str] = "container.start_failed"
@@ -204,6 +208,7 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
     port_program: str = ""
     transient: bool = False
     before_runtime: bool = False
+    lost_bind: str = ""
 
 
 class ContainerStopRequested(Event, frozen=True, kw_only=True):

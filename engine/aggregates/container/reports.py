@@ -212,6 +212,7 @@ def _start_failed(state: ContainerState, command: c.ReportStartFailed) -> Events
         exit_code=command.exit_code or UNEXECUTABLE,
         port_program=command.port_program,
         transient=command.transient,
+        lost_bind=command.lost_bind,
         before_runtime=not command.exit_code,
     )
     if state.host.auto_remove:

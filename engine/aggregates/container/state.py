@@ -138,6 +138,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The last run whose start failed. `error` describes the failure until the next start."""
     failure_code: int = 0
     """The `exit_code` of that run's ContainerStartFailed."""
+    lost_bind: str = ""
+    """The source of the bind for which that start has failed, until a start succeeds."""
     exits: int = 0
     has_durable_layer: bool = False
     """A run has ended in an orderly way, which syncs the read-write layer. Before that, a power cut may take it."""
@@ -147,8 +149,6 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     exit of a process whose start it did not see."""
     pid: int = 0
     start_requested_at: int = 0
-    client_start_at: int = 0
-    """When the last start was requested by a client, as opposed to the restart policy."""
     started_at: int = 0
     finished_at: int = 0
     exit_code: int = 0
@@ -202,6 +202,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     restart_due_at: int = 0
     by_policy: bool = False
     """The scheduled or last start is the engine's own decision, even if `docker start` has brought it forward."""
+    is_brought_forward: bool = False
+    """A client has asked for the last start, which the restart policy had scheduled for later."""
     start_deferred: bool = False
     """The scheduled or last start has had to wait for other containers."""
     freeze_failures: int = 0
@@ -506,6 +508,7 @@ def _start_failed(state: ContainerState, event: e.ContainerStartFailed) -> Conta
         settled_runs=event.run,
         failed_run=event.run,
         failure_code=event.exit_code,
+        lost_bind=event.lost_bind,
         track_record=state.track_record.troubled(f"could not be started: {event.error}", event.at),
         error=event.error,
         exit_code=state.exit_code if event.before_runtime and state.exit_code else event.exit_code,
@@ -592,7 +595,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         networks=networks,
         restored_from=event.checkpoint,
         egress=(),
-        client_start_at=state.client_start_at if by_policy else event.at,
+        is_brought_forward=event.brought_forward,
         is_egress_revised=False,
         track_record=replace(state.track_record, stopped_by=None),
     )
@@ -624,6 +627,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         port_endpoint=event.port_endpoint,
         shared_network=event.shared_network,
         name_servers=event.name_servers,
+        lost_bind="",
         resolved_binds=event.resolved_binds or state.resolved_binds,
         recreated_binds={
             source: run for source, run in state.recreated_binds.items() if state.by_policy or run == event.run

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.resolved_path import ResolvedPath
+from engine.aggregates.values.volume.resolved_path import Content, ResolvedPath
 
 
 class Fill(NamedTuple):
@@ -115,6 +115,10 @@ class HostPaths(HostPathReader, Protocol):
         Raises:
             DriverError: INVALID if it does not exist.
         """
+        ...
+
+    async def content(self, path: str) -> Content:
+        """Return what is at a path without links. Raises DriverError if that cannot be found out."""
         ...
 
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:

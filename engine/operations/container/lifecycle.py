@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
@@ -109,6 +110,7 @@ class ContainerOperations:
         if not (is_after_boot or state.start_deferred or state.failed_run == state.run):
             raise Rejected(Reason.NOT_MODIFIED, "")  # As in moby, it counts as running in the delay after an exit.
         self._check_namespace_owners(state)
+        command = replace(command, brought_forward=True)
         await request_start(self._store, self._settings.host.ephemeral, state, cause, command)
         await self._wait_for_start(state.container_id)
 

@@ -39,6 +39,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import retry_until_done
 from engine.lib.errors import DriverError, Reason, Rejected, describe_unexpected
 from engine.planning import transactions
+from engine.planning.container.lost_binds import LostBindError
 from engine.planning.container.start_failures import is_transient
 from engine.reactors.container import ids
 from engine.reactors.container import plan as effects
@@ -109,16 +110,17 @@ class StartHandler:
             else:
                 user = await self._network.port_user(error)
                 details = f": {user.program or 'a program'} listens on {user.address}" if user else ""
-                outcome = self._failure_reports(
-                    state,
-                    error.message + details,
-                    getattr(error, "exit_code", 0),
-                    user.program if user else "",
+                failure = replace(
+                    self._failure(state, error.message + details),
+                    exit_code=getattr(error, "exit_code", 0),
+                    port_program=user.program if user else "",
                     transient=is_transient(error),
+                    lost_bind=error.source if isinstance(error, LostBindError) else "",
                 )
+                outcome = (failure, *self._releases(state))
         except Exception as error:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
-            outcome = self._failure_reports(state, describe_unexpected(error), 0)
+            outcome = (self._failure(state, describe_unexpected(error)), *self._releases(state))
         else:
             report = replace(
                 self._start_report(state, launched.pid),
@@ -133,20 +135,13 @@ class StartHandler:
         now = self._store.clock.now_ns()
         return started(self._with_networks(state), endpoints, ports, self._store.views.networks, pid=pid, at=now)
 
-    def _failure_reports(
-        self, state: ContainerState, error: str, exit_code: int, port_program: str = "", *, transient: bool = False
-    ) -> tuple[Command, ...]:
-        """Return the failure, and the release of everything that the start held."""
-        report = c.ReportStartFailed(
-            container_id=state.container_id,
-            run=state.run,
-            at=self._store.clock.now_ns(),
-            error=error,
-            exit_code=exit_code,
-            port_program=port_program,
-            transient=transient,
-        )
-        return (report, *transactions.release(self._with_networks(state), self._store.views.networks.lookup))
+    def _failure(self, state: ContainerState, error: str) -> c.ReportStartFailed:
+        now = self._store.clock.now_ns()
+        return c.ReportStartFailed(container_id=state.container_id, run=state.run, at=now, error=error, exit_code=0)
+
+    def _releases(self, state: ContainerState) -> tuple[Command, ...]:
+        """Return the release of everything that a failed start held."""
+        return tuple(transactions.release(self._with_networks(state), self._store.views.networks.lookup))
 
     async def _has_already_run(self, state: ContainerState, error: DriverError | Rejected) -> bool:
         """Return whether the process of a failed start has run and ended.

@@ -11,7 +11,7 @@ import trio
 from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, KeptID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.aggregates.values.volume.resolved_path import ResolvedPath
+from engine.aggregates.values.volume.resolved_path import Content, ResolvedPath
 from engine.drivers.interfaces.host import MountChange
 from engine.drivers.interfaces.kept import KeptUsage
 from engine.drivers.interfaces.registry import RemoteManifest
@@ -324,6 +324,9 @@ class SimulatedHostPaths(Part):
     async def resolve(self, path: str) -> ResolvedPath:
         """A simulated host has no links."""
         return ResolvedPath(path)
+
+    async def content(self, path: str) -> Content:
+        return Content.MISSING if self.machine.folder_identities.get(path) == "" else Content.DATA
 
     async def unresponsive(self, paths: object, timeout_s: float) -> list[str]:
         return []

@@ -1,5 +1,7 @@
 """Where a path of the host leads, and through which symbolic links."""
 
+import enum
+
 import msgspec
 
 
@@ -15,6 +17,21 @@ class Symlink(msgspec.Struct, frozen=True):
     target: str
 
 
+class Content(enum.Enum):
+    """What is at a path of the host.
+
+    Attributes:
+        MISSING_FROM_MEMORY: Nothing, on a file system that is only in memory, such as a tmpfs.
+        EMPTY: A folder without entries, apart from `lost+found`.
+        DATA: Any other folder, or a file of any kind.
+    """
+
+    MISSING = enum.auto()
+    MISSING_FROM_MEMORY = enum.auto()
+    EMPTY = enum.auto()
+    DATA = enum.auto()
+
+
 class ResolvedPath(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of following a path.
 
@@ -23,11 +40,13 @@ class ResolvedPath(msgspec.Struct, frozen=True, omit_defaults=True):
             meaning depends on the process that reads them.
         links: The links that were followed.
         is_folder: A container's start has mounted a folder from there. False if that is not known.
+        mount_point: Where the file system that has the path is mounted; "" if that is not known.
     """
 
     real_path: str
     links: tuple[Symlink, ...] = ()
     is_folder: bool = False
+    mount_point: str = ""
 
     @property
     def is_in_proc(self) -> bool:

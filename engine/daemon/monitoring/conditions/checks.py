@@ -9,6 +9,7 @@ from os.path import basename
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.container.compose import RECREATE
 from engine.aggregates.values.drift import Outcome
@@ -232,6 +233,19 @@ async def sockets(views: Views, host: Host, paths: Collection[str]) -> list[Cond
                 Condition(kind="socket", subject=path, severity=Severity.WARNING, cause=cause, remedy=remedy)
             )
     return conditions
+
+
+def lost_binds(views: Views) -> Iterator[Condition]:
+    """Report the containers whose restart policy waits for the source of a bind."""
+    for state in views.containers:
+        if state.lost_bind and state.status in (Status.RESTARTING, Status.STARTING_AGAIN):
+            yield Condition(
+                kind="bind",
+                subject=state.name,
+                cause=f"the container {state.name} waits for {state.lost_bind}, which lacks its former files",
+                remedy="Mount its disk or put it back, and the container starts by itself. To go on without those "
+                f"files, make sure that the path exists, and run `docker start {state.name}`.",
+            )
 
 
 async def shares(views: Views, host_paths: HostPaths) -> list[Condition]:

@@ -187,9 +187,14 @@ def remote_type(path: str) -> str:
 
     It reads only the table of mounts, so it does not wait for a share, and does not see an idle automount's type.
     """
-    above = [mount for mount in mountinfo.read() if is_within(Folder(path), Folder(mount.mount_point))]
-    kind = max(reversed(above), key=lambda mount: len(mount.mount_point)).file_system if above else ""
+    kind = file_system_type(path)
     return kind if kind.partition(".")[0] in _REMOTE_TYPES else ""
+
+
+def file_system_type(path: str) -> str:
+    """Return the type of the file system on which a path without links lies or would lie, from the table of mounts."""
+    above = [mount for mount in mountinfo.read() if is_within(Folder(path), Folder(mount.mount_point))]
+    return max(reversed(above), key=lambda mount: len(mount.mount_point)).file_system if above else ""
 
 
 def detach_tree(path: str) -> None:
@@ -249,7 +254,7 @@ class _Walk:
         remaining = (name for name in reversed(self._names) if name not in ("", ".", ".."))
         real_path = os.path.join(self._resolved, *remaining)
         links = (Symlink(link, self._targets.get(index, real_path)) for index, link in enumerate(self._links))
-        return ResolvedPath(real_path, tuple(links))
+        return ResolvedPath(real_path, tuple(links), mount_point=self.mount)
 
     def _follow(self, candidate: str) -> str:
         """Return where the walk stands after a name. The target of a link is added to the names that remain."""

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
-from engine.aggregates.values.volume.resolved_path import ResolvedPath
+from engine.aggregates.values.volume.resolved_path import Content, ResolvedPath
 from engine.drivers.interfaces.volume import DockerUse
 from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import user_paths
@@ -15,6 +15,8 @@ from engine.drivers.linux.volume import docker_containers
 from engine.drivers.linux.volume.relabelling import relabel
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd
+
+_IN_MEMORY = ("devtmpfs", "ramfs", "tmpfs")
 
 
 class LinuxHostPaths:
@@ -31,6 +33,9 @@ class LinuxHostPaths:
 
     async def resolve(self, path: str) -> ResolvedPath:
         return await user_paths.resolve(path)
+
+    async def content(self, path: str) -> Content:
+        return await user_paths.access(path, partial(_content_of, path))
 
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
         return await user_paths.unresponsive_mounts(paths, timeout_s)
@@ -99,6 +104,20 @@ def _problem_of_source(path: str) -> str:
     except OSError as error:
         return f"stat {path}: {os.strerror(error.errno or 0).lower()}"
     return ""
+
+
+def _content_of(path: str) -> Content:
+    try:
+        with os.scandir(path) as entries:
+            return Content.DATA if any(entry.name != "lost+found" for entry in entries) else Content.EMPTY
+    except NotADirectoryError:
+        return Content.DATA
+    except FileNotFoundError:
+        return Content.MISSING_FROM_MEMORY if user_paths.file_system_type(path) in _IN_MEMORY else Content.MISSING
+    except PermissionError:  # A share or a rootless engine may let only the container's user read it.
+        return Content.DATA
+    except OSError as error:
+        raise DriverError("bind", f"open {path}: {os.strerror(error.errno or 0).lower()}", retriable=True) from error
 
 
 def _mount_if_idle(path: str) -> None:

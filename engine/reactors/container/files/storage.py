@@ -21,6 +21,7 @@ from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.planning.container.lost_binds import awaited_binds, check_bind
 from engine.planning.project.missing_folders import reports_if_missing
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.snapshot import sources_of
@@ -104,9 +105,13 @@ class ContainerStorage:
         Raises:
             Rejected: A container of the same Compose service is running under Docker on one of the writable bind
                 sources. Two instances would damage the data. Or a container has redirected a bind source.
+            LostBindError: The restart policy has to wait for a bind source.
         """
         await self.mounts.wait_for_data(state)
         resolved_binds = await self.resolve_binds(state)
+        for source, earlier in awaited_binds(state).items():
+            if (now := resolved_binds.get(source)) is not None:
+                check_bind(source, earlier, now, await self._paths.content(now.real_path))
         folders = set()
         for point in state.mounts:
             if point.type == "volume":
