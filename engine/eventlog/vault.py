@@ -12,6 +12,8 @@ import logging
 import sqlite3
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
+from typing import Protocol
+from weakref import WeakSet
 
 import msgspec
 import trio
@@ -35,6 +37,11 @@ STOCK = 32
 _LOGGER = logging.getLogger("ishmael.keys")
 
 
+class ErasureWatcher(Protocol):
+    def before_erasure(self, owner: str) -> None:
+        """Use the last moment at which the owner's values can be decrypted."""
+
+
 class Vault:
     """Encrypts and decrypts values. Use inside `async with vault.running():`."""
 
@@ -48,6 +55,7 @@ class Vault:
         self._to_erase: set[str] = set()
         self._stock: list[str] = []
         self._connection: sqlite3.Connection | None = None
+        self.watchers: WeakSet[ErasureWatcher] = WeakSet()
         self.damage = ""
         """Describes the lost keys, as long as the damaged file that was set aside exists; else ""."""
 
@@ -135,8 +143,10 @@ class Vault:
     async def erase(self, *owners: str) -> None:
         """Destroy the owners' keys, also in the file. Idempotent; concurrent callers share one write."""
         self._to_erase.update(owners)
-        for owner in owners:
-            self._keys.pop(owner, None)
+        for owner in filter(self._keys.__contains__, owners):
+            for watcher in self.watchers:
+                watcher.before_erasure(owner)
+            del self._keys[owner]
         async with self._lock:
             if self._to_erase.isdisjoint(owners):
                 return

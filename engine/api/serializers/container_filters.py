@@ -5,7 +5,7 @@ daemon/list.go.
 """
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.secrets import has_secret_labels
+from engine.aggregates.values.container.secrets import may_be_secret
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.api.serializers.containers import ports_rows
 from engine.lib.errors import Reason, Rejected
@@ -56,7 +56,7 @@ class ContainerFilter:
                 if value not in allowed:
                     message = f"invalid value for {noun} ({value}): must be one of {', '.join(allowed)}"
                     raise Rejected(Reason.INVALID, f"invalid filter '{key}={value}': {message}")
-        self.reads_secrets = has_secret_labels(filters.get("label"))
+        self.reads_secrets = any(may_be_secret(label.partition("=")[0]) for label in filters.get("label"))
         self._is_task = filters.boolean("is-task", default=False)
         self._published = self._port_bitmaps("publish")
         self._exposed = self._port_bitmaps("expose")

@@ -174,7 +174,8 @@ class ContainerCreator:
         container_id = command.container_id
         networks = [await encrypt_attachment(vault, container_id, attachment) for attachment in command.networks]
         command = replace(command, networks=tuple(networks))
-        config, config_secrets = split_config(command.config)
+        image = self._store.views.images.get(command.image_id)
+        config, config_secrets = split_config(command.config, image.labels if image else None)
         if config_secrets is not None:
             command = replace(command, config=config, config_secrets=await self._encrypt(container_id, config_secrets))
         log_config = command.host.log_config

@@ -23,8 +23,8 @@ from engine.aggregates.image import image, transfer
 from engine.aggregates.network import network
 from engine.aggregates.swarm import membership
 from engine.aggregates.system import conditions, daemon, drift, prune
-from engine.aggregates.values.container.secrets import has_secret_labels
 from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.encrypted import PLACEHOLDER
 from engine.aggregates.values.image.reference import familiar, familiar_name
 
 CURSORS_PER_EVENT = 1024
@@ -527,7 +527,7 @@ def _size_of(attributes: Mapping[str, str]) -> int:
 
 def _subject(event: container.ContainerCreated) -> ContainerSubject:
     labels = Labels.of(event.config.labels or {})
-    if event.config_secrets is not None and has_secret_labels(labels.values):
+    if event.config_secrets is not None and PLACEHOLDER in labels.values.values():
         labels = replace(labels, sealed_size=len(event.config_secrets.box))
     return ContainerSubject(
         name=event.name.removeprefix("/"),

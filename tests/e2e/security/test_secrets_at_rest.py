@@ -1,9 +1,12 @@
 """Passwords in options and in the output of health checks work, but are nowhere in the clear on the engine's disk."""
 
 import contextlib
+import http.client
+import json
 import sqlite3
 import subprocess
 import time
+from urllib.parse import quote
 
 import pytest
 
@@ -83,6 +86,40 @@ def test_arguments_and_annotations_are_encrypted_and_clients_still_get_them(engi
     engine.cli("rmi", "saved")
 
 
+@pytest.mark.core
+def test_subscribers_get_a_label_until_its_container_is_destroyed_and_nobody_after_its_erasure(engine: Engine) -> None:
+    def past_events() -> str:
+        return engine.out("events", "--since=1h", f"--until={time.time():.6f}", "--filter=container=board")
+
+    def with_label(subscription: http.client.HTTPResponse) -> list[str]:
+        """Return the actions up to `destroy` that have the real label."""
+        actions = []
+        for message in map(json.loads, subscription):
+            if message["Actor"]["Attributes"].get("widget.key") == "seahorse":
+                actions.append(message["Action"])
+            if (message["Action"], message["Actor"]["Attributes"].get("name")) == ("destroy", "board"):
+                return actions
+        raise AssertionError(actions)
+
+    with engine.answering("GET", "/events") as slow:
+        for number in range(3):  # Their messages fill its socket, so that it gets the others after the erasure.
+            engine.post("/containers/create", {"Image": "busybox", "Labels": {"filler": str(number) * 500_000}})
+        with engine.answering("GET", "/events?filters=" + quote('{"label":["widget.key=seahorse"]}')) as prompt:
+            engine.cli("run", "-d", "--name", "board", "-l", "widget.key=seahorse", "busybox", "true")
+            engine.cli("wait", "board")
+            assert engine.out("ps", "-a", "--filter=label=widget.key=seahorse", "--format={{.Names}}") == "board"
+            engine.cli("rm", "board")
+            assert with_label(prompt) == ["create", "start", "die", "destroy"]
+        assert past_events().count("widget.key=seahorse") == 4, "`docker undo` can still restore it"
+        engine.forget()
+        assert past_events().count("widget.key=<sealed>") == 4
+        assert with_label(slow) == ["create", "start", "die", "destroy"]
+    assert "seahorse" not in past_events()
+    engine.cli("container", "prune", "--force", "--filter=label=filler")
+    engine.restart()
+    assert_not_stored(engine, "seahorse")
+
+
 def test_options_of_the_volumes_of_a_service_are_encrypted(engine: Engine) -> None:
     engine.cli("swarm", "init", "--advertise-addr", "127.0.0.1")
     command = ("busybox", "sh", "-c", "df -k /b; sleep 1000")
@@ -94,11 +131,13 @@ def test_options_of_the_volumes_of_a_service_are_encrypted(engine: Engine) -> No
     engine.cli("swarm", "leave", "--force")
 
 
-def test_forgetting_erases_secrets_but_leaves_labels_and_programs_in_the_log(engine: Engine) -> None:
+def test_forgetting_erases_secrets_but_leaves_the_names_of_labels_and_programs_in_the_log(engine: Engine) -> None:
     """docs/guides/undo.md lists it."""
     engine.cli("volume", "create", "-o", "type=cifs", "-o", "device=//nas/share?password=swordfish", "nas")
     assert engine.json("/volumes/nas")["Options"]["device"] == "//nas/share?password=swordfish"
-    engine.cli("create", "--name", "job", "-e", "A=swordfish", "-l", "a=public-label", "busybox", "public-program")
+    engine.cli(
+        "create", "--name", "job", "-e", "A=swordfish", "-l", "public-label=swordfish", "busybox", "public-program"
+    )
     engine.cli("rm", "job")
     engine.cli("volume", "rm", "nas")
     engine.forget()

@@ -19,18 +19,27 @@ def checked_by(*test: str) -> ContainerConfig:
         (checked_by("CMD", "redis-cli", "-a", "p"), checked_by("CMD", "redis-cli", "<sealed>")),
         (checked_by("CMD-SHELL", "A=p redis-cli"), checked_by("CMD-SHELL", "<sealed>")),
         (
-            ContainerConfig(labels={"annotation.a": "p", "b": "c"}),
-            ContainerConfig(labels={"annotation.a": "<sealed>", "b": "c"}),
+            ContainerConfig(
+                labels={"annotation.a": "p", "homepage.widget.key": "p", "empty": "", "ishmael.keep": "true"}
+            ),
+            ContainerConfig(
+                labels={
+                    "annotation.a": "<sealed>",
+                    "homepage.widget.key": "<sealed>",
+                    "empty": "",
+                    "ishmael.keep": "true",
+                }
+            ),
         ),
     ],
 )
-def test_only_programs_and_ordinary_labels_stay_readable(config: ContainerConfig, readable: ContainerConfig) -> None:
+def test_only_programs_and_the_engines_labels_stay_readable(config: ContainerConfig, readable: ContainerConfig) -> None:
     public, secrets = split_config(config)
     assert public == readable
     assert secrets is not None
     assert joined_config(public, secrets) == config
 
 
-@pytest.mark.parametrize("config", [ContainerConfig(cmd=("sh",), labels={"a": "b"}), checked_by("NONE")])
+@pytest.mark.parametrize("config", [ContainerConfig(cmd=("sh",), labels={"ishmael.keep": "b"}), checked_by("NONE")])
 def test_a_container_without_arguments_needs_no_encryption(config: ContainerConfig) -> None:
     assert split_config(config) == (config, None)

@@ -22,6 +22,7 @@ from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.host.devices import LinuxHostDevices
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.eventlog.store import StateStore
+from engine.eventlog.vault import Vault
 from engine.lib.clock import SystemClock
 from engine.lib.entropy import SystemEntropy
 from engine.operations.container.checkpoints import CheckpointOperations
@@ -44,7 +45,7 @@ def store(**changes: Any) -> StateStore:
     """Return a store without a log, for routes that need none."""
     fields: dict[str, Any] = {
         "log": None,
-        "vault": None,
+        "vault": Vault(Path("keys.db"), SystemEntropy()),  # never opened
         "views": Views(
             containers=Containers(),
             images=Images(),

@@ -1,10 +1,11 @@
-"""Keeps the arguments of a container, and of its health check, out of the event log. Pure.
+"""Keeps the arguments of a container and of its health check, and the values of its labels, out of the log. Pure.
 
 Compose, Kubernetes and Nomad expand `--requirepass $PASSWORD` before the engine sees it. So the log has only the name
-of each program, followed by one placeholder. The complete values are stored beside the configuration, encrypted.
+of each program, followed by one placeholder. Dashboards and proxies take keys as labels. The complete values are stored
+beside the configuration, encrypted.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -12,8 +13,18 @@ from msgspec.structs import replace
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.encrypted import PLACEHOLDER
 
-ANNOTATION_PREFIX = "annotation."
-"""cri-dockerd turns a pod's annotations into labels with this prefix. One of them can hold the whole manifest."""
+_READABLE_PREFIXES = ("com.docker.compose.", "com.docker.stack.", "com.docker.swarm.", "ishmael.")
+_READABLE_LABELS = frozenset(
+    {
+        "com.hashicorp.nomad.alloc_id",
+        "com.hashicorp.nomad.task_name",
+        "io.kubernetes.container.name",
+        "io.kubernetes.pod.name",
+        "io.kubernetes.pod.namespace",
+        "io.kubernetes.pod.uid",
+    }
+)
+"""The labels whose values the engine or `replay` reads."""
 
 Words = tuple[str, ...] | None
 
@@ -32,10 +43,19 @@ class ConfigSecrets(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     labels: Mapping[str, str] = {}
 
 
-def split_config(config: ContainerConfig) -> tuple[ContainerConfig, ConfigSecrets | None]:
-    """Return a configuration with placeholders, and the values that they stand for; None if it needs none."""
+def split_config(
+    config: ContainerConfig, image_labels: Mapping[str, str] | None = None
+) -> tuple[ContainerConfig, ConfigSecrets | None]:
+    """Return a configuration with placeholders, and the values that they stand for; None if it needs none.
+
+    A label that is the same in `image_labels` stays readable, because the log has those of the image anyway.
+    """
     test = config.healthcheck.test if config.healthcheck else None
-    labels = {name: value for name, value in (config.labels or {}).items() if name.startswith(ANNOTATION_PREFIX)}
+    labels = {
+        name: value
+        for name, value in (config.labels or {}).items()
+        if value not in ("", (image_labels or {}).get(name)) and may_be_secret(name)
+    }
     secrets = ConfigSecrets(entrypoint=config.entrypoint, cmd=config.cmd, health_test=test, labels=labels)
     placeholders = ConfigSecrets(
         entrypoint=_masked(config.entrypoint, readable=1),
@@ -60,8 +80,9 @@ def joined_config(config: ContainerConfig, secrets: ConfigSecrets) -> ContainerC
     )
 
 
-def has_secret_labels(names: Iterable[str]) -> bool:
-    return any(name.startswith(ANNOTATION_PREFIX) for name in names)
+def may_be_secret(label: str) -> bool:
+    """Return whether the value of a container's label with this name is encrypted in the log."""
+    return not label.startswith(_READABLE_PREFIXES) and label not in _READABLE_LABELS
 
 
 def _masked(words: Words, *, readable: int) -> Words:

@@ -5,6 +5,7 @@ has its `cursor`.
 """
 
 import math
+import operator
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -13,12 +14,10 @@ from typing import Any
 
 import msgspec
 import trio
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CURSOR
 from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
-from engine.aggregates.values.container.secrets import has_secret_labels
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
@@ -31,6 +30,7 @@ from engine.lib.concurrency.caches import Cache
 from engine.lib.concurrency.quotas import Charge
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
+from engine.operations.event_labels import LabelDecryptor
 from engine.operations.filters import Filters
 from engine.projections.events.feed import Feed
 from engine.projections.events.messages import FeedMessage
@@ -63,6 +63,10 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
         """As in moby, past messages are sent only if one of the times is given."""
         return self.after is None and (self.since_ns is not None or self.until_ns is not None)
 
+    @property
+    def is_only_live(self) -> bool:
+        return self.after is None and not self.includes_past
+
     def includes(self, message: FeedMessage) -> bool:
         """Whether the response includes the message."""
         in_time = self.until_ns is None or message.time_ns <= self.until_ns
@@ -71,8 +75,7 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 def blueprint(store: StateStore) -> Blueprint:
     routes = Blueprint("events", __name__)
-    unseal = partial(_with_secret_labels, store)
-    encoder = MessageEncoder(unseal)
+    encoder = MessageEncoder()
 
     @routes.get("/events")
     async def events() -> Response:
@@ -82,11 +85,12 @@ def blueprint(store: StateStore) -> Blueprint:
         name = Query.of(request).text("cursor")
         events_query = parse(request, now_ns, store.log.state(CURSOR, name).existing().after if name else None)
         _checked_cursor(feed, events_query.after)
+        unseal = LabelDecryptor(store, feed.cursor if events_query.is_only_live else 0)
         kind = content_type(request)
         render = record if kind == JSON_SEQUENCE else line
         stream = partial(stream_messages, feed, events_query, now_ns, feed.cursor, request.new_charge())
         if request.state.get("restriction") is None:
-            return Response(stream(partial(encoder, render)), content_type=kind)
+            return Response(stream(partial(encoder, unseal, render)), content_type=kind)
         budget: Budget = request.state["budget"]
         return Response(budget.paced(stream(partial(_encode_restricted, budget, unseal, render))), content_type=kind)
 
@@ -105,15 +109,6 @@ def blueprint(store: StateStore) -> Blueprint:
         return json_response({"Name": name, "After": log.state(CURSOR, name).existing().after})
 
     return routes
-
-
-def _with_secret_labels(store: StateStore, message: FeedMessage) -> FeedMessage:
-    """Return a message with the decrypted labels of its container. Those of a removed container stay sealed."""
-    state = store.views.containers.get(message.actor_id) if message.type == "container" else None
-    if state is None or not has_secret_labels(message.labels.values):
-        return message
-    labels = store.unsealed_if_possible(state).config.labels or {}
-    return replace(message, labels=replace(message.labels, values=labels))
 
 
 def _checked_cursor(feed: Feed, after: int | None) -> int:
@@ -183,16 +178,22 @@ Page = tuple[bytes, ...]
 
 
 class MessageEncoder:
-    """Caches messages as bytes: each is encoded once for all clients, and clients without filters share whole pages."""
+    """Caches messages as bytes: each is encoded once for all clients, and clients without filters share whole pages.
 
-    def __init__(self, unseal: Unseal) -> None:
-        self._unseal = unseal
+    Decrypted labels are never cached, because they must be unreadable once their key is erased.
+    """
+
+    def __init__(self) -> None:
         self._encode = msgspec.json.Encoder().encode
         self._documents = Cache[object, bytes](CACHED_BYTES_MAX)
         self._pages = Cache[object, Page](CACHED_BYTES_MAX)
 
-    def __call__(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
+    def __call__(self, unseal: Unseal, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
         """Return those of a page's messages that the response includes."""
+        unsealed = list(map(unseal, messages))
+        if any(map(operator.is_not, unsealed, messages, strict=True)):
+            included = filter(query.includes, unsealed)
+            return tuple([render(self._encode(_message_document(message, query))) for message in included])
         if len(messages) <= 1 or query.filters.values or query.until_ns is not None:
             return self._page(render, messages, query)
         key = (messages[0].cursor, messages[-1].cursor, len(messages), render, query.api_version, query.after is None)
@@ -203,8 +204,7 @@ class MessageEncoder:
         return page
 
     def _page(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
-        unsealed = map(self._unseal, messages)
-        return tuple([render(self._document(message, query)) for message in unsealed if query.includes(message)])
+        return tuple([render(self._document(message, query)) for message in messages if query.includes(message)])
 
     def _document(self, message: FeedMessage, query: EventsQuery) -> bytes:
         key = (message.cursor, query.api_version, query.after is None)

@@ -17,6 +17,7 @@ from engine.daemon.monitoring.webhooks.receiver import Receiver
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import retry_until_done
 from engine.lib.sockets.http_transport import HttpTransport
+from engine.operations.event_labels import LabelDecryptor
 from engine.operations.filters import Filters
 from engine.version import API_VERSION_MAX
 
@@ -43,9 +44,10 @@ async def deliver(store: StateStore, receiver: Receiver) -> None:
     await subscribe(store, hook)
     after = store.log.state(CURSOR, OF_WEBHOOK + hook.name).after
     filters = Filters(hook.filters)
+    unseal = LabelDecryptor(store, after)
     async with httpx.AsyncClient(transport=HttpTransport()) as client:
         while True:
-            messages = await store.views.events.next_messages(after)
+            messages = list(map(unseal, await store.views.events.next_messages(after)))
             after = messages[-1].cursor
             matching = [message for message in messages if serializers.matches(message, filters, API_VERSION_MAX)]
             if not matching:
