@@ -554,7 +554,12 @@ class UpgradePlan:
 
         Whether the snapshot can be taken, and whether a rollback would succeed, is checked elsewhere.
         """
-        for name in self._wanted:
+        for name, service in self._wanted.items():
+            # Its owner has said that the data must not go back, so a warning about an unknown label is not enough.
+            if (value := service.labels.get("ishmael.on-failed-update")) in ("rollback", "none"):
+                text = f"{name} has `ishmael.on-failed-update: {value}`, but a failed upgrade restores the data too"
+                advice = "Remove that label. If the data must not go back, also use `docker upgrade --no-rollback`."
+                yield refusal(f"label {name}", text, advice)
             if name in self.services and not self._request.dry_run and (missing := self.missing_images(name)):
                 text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
                 yield refusal(f"image {name}", text, "Pull or build that image.")

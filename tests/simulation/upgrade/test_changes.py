@@ -225,9 +225,18 @@ def test_a_project_that_could_not_be_rolled_back_is_refused(tell: Any) -> None:
     tell(story, {})
 
 
-def test_the_service_labels_of_version_0_6_only_get_warnings(tell: Any) -> None:
+@pytest.mark.parametrize("value", ["rollback", "none"])
+def test_a_label_that_meant_to_leave_the_data_refuses_the_run(tell: Any, value: str) -> None:
     async def story(shop: Shop) -> None:
-        labels = {"ishmael.on-failed-update": "rollback", "ishmael.snapshot": "skip"}
+        _, output = await started_by(shop, changed(SHOP, "wiki", labels={"ishmael.on-failed-update": value}), 1)
+        assert "--no-rollback" in output
+
+    tell(story)
+
+
+def test_the_other_service_labels_of_version_0_6_only_get_warnings(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        labels = {"ishmael.on-failed-update": "rollback-with-data", "ishmael.snapshot": "skip"}
         names, output = await started_by(shop, changed(SHOP, "wiki", labels=labels))
         assert "wiki" in names and "has no effect for skip" in output
         body = {"Image": SHOP["wiki"].image, "Labels": labels}
