@@ -38,6 +38,7 @@ def read_version(root: Path) -> int:
 
 def write_version(root: Path, version: int) -> None:
     unfinished = root / "version.new"
+    unfinished.touch(0o600)
     unfinished.write_text(f"{version}\n")
     sync_path(unfinished)
     unfinished.rename(root / "version")
