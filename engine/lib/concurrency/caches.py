@@ -4,9 +4,7 @@ import functools
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TypeVarTuple
 
-Arguments = TypeVarTuple("Arguments")
 _ENTRY_BYTES = 256
 
 
@@ -49,7 +47,7 @@ class Cache[K, V]:
             self._bytes = 0
 
 
-def cached[V](bytes_max: int) -> Callable[[Callable[[*Arguments], V]], Callable[[*Arguments], V]]:
+def cached[*Arguments, V](bytes_max: int) -> Callable[[Callable[[*Arguments], V]], Callable[[*Arguments], V]]:
     """Like `functools.lru_cache`, with a limit in bytes, for a function with positional arguments."""
 
     def decorate(compute: Callable[[*Arguments], V]) -> Callable[[*Arguments], V]:
