@@ -9,6 +9,7 @@ from engine.aggregates.values.logging.files import LogFile
 from engine.lib.concurrency.quotas import Charge
 
 ALL_LINES = -1
+BeforeLastRead = Callable[[], Awaitable[object]]
 
 
 class LogEntry(msgspec.Struct, frozen=True, gc=False):
@@ -34,7 +35,6 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
         since_ns: The earliest time, as a Unix time in ns; inclusive; 0 for no bound.
         until_ns: The latest time, as a Unix time in ns; inclusive; 0 for no bound.
         follow: Continue with new lines until `ended` returns.
-        catches_up: Without `follow`, also read what is appended during the read. A slow reader may then never finish.
     """
 
     stdout: bool = True
@@ -43,7 +43,6 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
     since_ns: int = 0
     until_ns: int = 0
     follow: bool = False
-    catches_up: bool = False
 
 
 class Logs(Protocol):
@@ -56,6 +55,7 @@ class Logs(Protocol):
         *,
         render: Callable[[list[LogEntry]], T],
         ended: Callable[[], Awaitable[object]] | None = None,
+        before_last_read: BeforeLastRead | None = None,
         charge: Charge | None = None,
     ) -> AsyncGenerator[T]:
         """Yield entries in the order written, in batches.
@@ -70,6 +70,8 @@ class Logs(Protocol):
             render: Converts a batch. It is called in a worker thread, for one batch after the other.
             ended: Returns when all output is written and no more will come. It is called again after each wait, so it
                 must be cancel-safe. Without it, following never ends.
+            before_last_read: Without `follow`, also read what is appended meanwhile, call this at the end, and then
+                read what is new by then. A slow reader may never get that far.
             charge: Pays for large batches. Without room in its quota they are small. An empty batch follows those
                 that are paid for, so that no loop on the way to the client still refers to one.
 

@@ -288,6 +288,9 @@ class Checkpoints(Protocol):
         ...
 
 
+CUT_MESSAGE = "the output is incomplete, because the process that copies it has died"
+
+
 class StreamEnd(msgspec.Struct, frozen=True, kw_only=True):
     """Why an attached client was disconnected.
 
@@ -323,6 +326,7 @@ class Streams(Protocol):
         detach_keys: bytes = b"",
         early_input: bytes = b"",
         run: int = 0,
+        pauses: bool = False,
         registered: Callable[[], object] | None = None,
     ) -> StreamEnd:
         """Pass the client's socket to the copier and wait until it is done. May be called before `start`.
@@ -341,6 +345,8 @@ class Streams(Protocol):
             early_input: Input that was read from the socket together with the request.
             run: The run that the client saw alive; if it has ended since, so does the attachment. With 0, wait for the
                 next process.
+            pauses: Read no output of the process during this attachment. The socket gets one byte when the log has
+                all earlier output. With a supervisor that cannot do this, the attachment ends at once.
             registered: Called when the request cannot be overtaken any more: the client sees all output of a process
                 that is started after this call.
         """

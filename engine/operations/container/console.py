@@ -3,7 +3,9 @@
 Source: moby daemon/attach.go.
 """
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 
 import trio
 
@@ -12,11 +14,15 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.drivers.interfaces.host import ProcessTable
+from engine.drivers.interfaces.logs import BeforeLastRead
 from engine.drivers.interfaces.runtime import Meter, StreamEnd
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.notes import note
 from engine.reactors.container.output.console import AttachOptions, Consoles
+
+SendBacklog = Callable[[BeforeLastRead | None], Awaitable[None]]
+"""Sends the output that a container has logged; see `Logs.read` for its argument."""
 
 
 class ContainerConsole:
@@ -27,6 +33,7 @@ class ContainerConsole:
         self._consoles = consoles
         self._meter = meter
         self._process_table = process_table
+        self._waits: dict[trio.CancelScope, tuple[str, str]] = {}
 
     def find_attachable(self, name: str) -> ContainerState:
         state = self._store.views.containers.find(name)
@@ -40,28 +47,70 @@ class ContainerConsole:
         await note(self._store, state.container_id, cause, "attach")
 
     async def attach(
-        self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes = b""
+        self,
+        state: ContainerState,
+        options: AttachOptions,
+        fd: int,
+        cause: Cause,
+        early_input: bytes = b"",
+        send_backlog: SendBacklog | None = None,
     ) -> StreamEnd:
         """Attach a socket to a container's stdio, and return why the attachment has ended (see `StreamEnd`).
 
         If the process has ended, this returns only when the exit is in the log. Otherwise the client's next request,
         such as `inspect` or `network rm`, could still find the container running. `early_input` is the input that was
-        already read from the socket.
+        already read from the socket. With `send_backlog`, the stream continues exactly where the log ends.
         """
         end = StreamEnd(reason="aborted")
         async with trio.open_nursery() as nursery:
+            is_attached = trio.Event()
+            if send_backlog is not None:
+                pause = partial(nursery.start, self._pause_output, state, is_attached)
+                if state.alive:
+                    await send_backlog(pause)
+                else:  # It could start, and even end, while the backlog is sent.
+                    await pause()
+                    await send_backlog(None)
             nursery.start_soon(self._cancel_without_process, state, nursery.cancel_scope)
-            end = await self._copy(state, options, fd, cause, early_input)
+            end = await self._copy(state, options, fd, cause, early_input, is_attached.set if send_backlog else None)
             nursery.cancel_scope.cancel()
         return end
 
+    async def _pause_output(self, state: ContainerState, until: trio.Event, task_status: trio.TaskStatus[None]) -> None:
+        async with self._consoles.paused(state.container_id, state.run if state.alive else 0):
+            task_status.started()
+            await until.wait()
+
+    @contextmanager
+    def cancelled_by_cut(self, state: ContainerState, cause: Cause) -> Iterator[trio.CancelScope]:
+        """Cancel a client's wait for a container if that client's stream of the container's terminal is cut.
+
+        A terminal's stream has no frame for an error, so only the wait can make the client fail.
+        """
+        with trio.CancelScope() as scope:
+            self._waits[scope] = (state.container_id, cause.actor)
+            try:
+                yield scope
+            finally:
+                del self._waits[scope]
+
     async def _copy(
-        self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes
+        self,
+        state: ContainerState,
+        options: AttachOptions,
+        fd: int,
+        cause: Cause,
+        early_input: bytes,
+        registered: Callable[[], None] | None,
     ) -> StreamEnd:
         store = self._store
         container_id = state.container_id
         current_run = state.run if state.alive else 0
-        end = await self._consoles.attach(container_id, current_run, options, fd, early_input)
+        end = await self._consoles.attach(container_id, current_run, options, fd, early_input, registered)
+        if end.reason == "cut" and not options.multiplexed:
+            for scope, waiter in self._waits.items():
+                if waiter == (container_id, cause.actor):
+                    scope.cancel()
         if end.reason == "detached":
             await note(store, container_id, cause, "detach")
         if end.reason in ("eof", "aborted"):

@@ -18,6 +18,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.container import console
 from engine.aggregates.values.ids import ExecID
 from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL
+from engine.drivers.interfaces.runtime import CUT_MESSAGE
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.notes import note
@@ -76,6 +77,7 @@ class ExecOperations:
         self._legacy_links = legacy_links
         self._accepted: set[ExecID] = set()
         """Execs with a request to start them in progress. Its client may have the 101 before the log has the start."""
+        self._cut: set[str] = set()
         self._ending: set[ExecID] = set()
         """Execs whose output has ended, while their exit may not be in the log yet."""
 
@@ -204,6 +206,8 @@ class ExecOperations:
         end = await self._consoles.attach_exec(state, client.fd, client.early_input, task_status.started, is_raw=is_raw)
         if not end.is_orderly:
             client.abandon()
+        if end.reason == "cut" and is_raw:
+            self._cut.add(state.exec_id)
         if end.reason == "detached":
             await self._wait_for_start(state.exec_id)  # so that `/events` shows the start first
             await note(self._store, state.container_id, cause, "exec_detach", execID=state.exec_id)
@@ -251,8 +255,14 @@ class ExecOperations:
         """Return the state of an exec.
 
         If the attached client has seen the end of the output, this first waits until the exit code is recorded.
+
+        Raises:
+            Rejected: Once after the stream of its terminal was cut, because that has no frame for an error.
         """
         state = self._repeats.find(exec_id)
+        if state.exec_id in self._cut:
+            self._cut.remove(state.exec_id)
+            raise Rejected(Reason.SYSTEM, CUT_MESSAGE)
         if state.exec_id in self._ending:
             await self._wait_for_exit(state.exec_id)
             state = self._repeats.find(exec_id)

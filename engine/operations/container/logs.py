@@ -11,7 +11,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.logging.files import LogFile
 from engine.aggregates.values.protection import NOMAD_LABEL
-from engine.drivers.interfaces.logs import LogEntry, LogQuery, Logs
+from engine.drivers.interfaces.logs import BeforeLastRead, LogEntry, LogQuery, Logs
 from engine.drivers.interfaces.storage import FolderReader
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.quotas import Charge
@@ -80,7 +80,12 @@ class ContainerLogs:
         return chunks
 
     async def backlog(
-        self, state: ContainerState, query: LogQuery, render: RenderEntries, charge: Charge | None
+        self,
+        state: ContainerState,
+        query: LogQuery,
+        render: RenderEntries,
+        charge: Charge | None,
+        before_last_read: BeforeLastRead | None,
     ) -> AsyncIterator[bytes]:
         """Yield the output that a container has logged so far, for `attach?logs=1`.
 
@@ -89,9 +94,11 @@ class ContainerLogs:
         file = self._file(state)
         if file is None:
             return
-        async for chunk in self._read_file(state, file, query, render, charge):
-            if chunk:
-                yield chunk
+        chunks = self._logs.read(file, query, render=render, before_last_read=before_last_read, charge=charge)
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                if chunk:
+                    yield chunk
 
     def _file(self, state: ContainerState) -> LogFile | None:
         return readable_log(state, self._folders.path(state.container_id))

@@ -13,7 +13,9 @@ import websocket as websocket_client
 from engine.drivers.linux.supervisor.copier.copier import PARKED_MAX
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.hijacked import hijacked
+from tests.support.clients.terminal import terminal
 from tests.support.engine import Engine
+from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
 ALL = "stream=1&stdin=1&stdout=1&stderr=1"
@@ -235,3 +237,48 @@ def test_a_websocket_ends_with_an_error_if_the_copier_dies(engine: Engine) -> No
         while (message := client.recv_data())[0] != websocket_client.ABNF.OPCODE_CLOSE:
             pass
         assert int.from_bytes(message[1][:2]) == websocket_client.STATUS_UNEXPECTED_CONDITION
+
+
+COUNT = "i=0; until [ -e /done ]; do printf 'line '; echo $i; i=$((i + 1)); usleep 200; done"
+"""Writes each line in two parts."""
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("options", [(), ("--log-driver=local",), ("--log-opt=max-size=8k", "--log-opt=max-file=900")])
+def test_the_stream_continues_exactly_where_the_stored_output_ends(engine: Engine, options: tuple[str, ...]) -> None:
+    container = engine.out("run", "-d", *options, "busybox", "sh", "-c", COUNT)
+    with contextlib.ExitStack() as stack:
+        clients = []
+        for number in range(1, 6):
+            path = f"/containers/{container}/attach?logs=1&stream=1&stdout=1"
+            clients.append(stack.enter_context(hijacked(engine, path)))
+            engine.wait_for(lambda: f"line {60 * number}\n" in engine.out("logs", container))
+        engine.touch_to_exit(container, "/done")
+        outputs = [client.read_streams()[1].decode() for client in clients]
+    logged = engine.cli("logs", container).stdout
+    assert logged.splitlines() == [f"line {number}" for number in range(logged.count("\n"))]
+    assert [output == logged for output in outputs] == [True] * 5
+
+
+def test_a_client_that_asks_for_the_log_before_a_start_gets_both_runs(engine: Engine) -> None:
+    engine.cli("run", "--name=twice", "busybox", "seq", "20000")
+    with hijacked(engine, "/containers/twice/attach?logs=1&stream=1&stdout=1") as client:
+        engine.post("/containers/twice/start")
+        assert client.read_streams()[1].split() == [b"%d" % number for number in range(1, 20001)] * 2
+
+
+@pytest.mark.parametrize("command", ["run", "exec"])
+def test_a_client_with_a_terminal_fails_if_its_output_is_cut(engine: Engine, command: str) -> None:
+    name = f"cut-{command}"
+    script = ("sh", "-c", "echo ready; until [ -e /done ]; do sleep 0.1; done")
+    if command == "exec":
+        engine.cli("run", "-d", "--init", "--name", name, "busybox", "sleep", "1000")
+    words = ("run", "-t", "--name", name, "busybox") if command == "run" else ("exec", "-t", name)
+    with terminal(tool("docker"), *words, *script, env=engine.environment) as client:
+        client.expect("ready")
+        with engine.answering("POST", f"/containers/{name}/wait") as other_client:
+            os.kill(engine.supervisor_and_copier()[1], signal.SIGKILL)
+            client.expect("is incomplete")
+            assert client.ended() != 0
+            engine.cli("stop", "--signal=KILL", name)
+            assert json.load(other_client) == {"StatusCode": 137}

@@ -343,15 +343,19 @@ async def test_a_damaged_compressed_file_is_named_as_the_cause(rotated: Path, co
             _ = [batch async for batch in logs.read(log_at(rotated), LogQuery(), render=texts)]
 
 
-@pytest.mark.parametrize(("catches_up", "last"), [(False, 29), (True, 30)])
+@pytest.mark.parametrize(("catches_up", "last"), [(False, 29), (True, 31)])
 async def test_a_read_ends_where_the_log_ended_when_it_began(rotated: Path, catches_up: bool, last: int) -> None:
-    query = LogQuery(tail=2, catches_up=catches_up)
+    async def append(number: int) -> None:
+        with rotated.open("ab") as file:
+            file.write(line(number))
+
+    before_last_read = (lambda: append(31)) if catches_up else None
     async with watches() as instance:
         logs = FileLogs(instance, clock=SystemClock(), limiter=trio.CapacityLimiter(2))
-        async with aclosing(logs.read(log_at(rotated), query, render=texts)) as batches:
+        reading = logs.read(log_at(rotated), LogQuery(tail=2), render=texts, before_last_read=before_last_read)
+        async with aclosing(reading) as batches:
             await anext(batches)
-            with rotated.open("ab") as file:
-                file.write(line(30))
+            await append(30)
             found = [text async for batch in batches for text in batch]
     assert found == [f"line {number}" for number in range(28, last + 1)]
 

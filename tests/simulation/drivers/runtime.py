@@ -264,9 +264,12 @@ class SimulatedRuntime:
         detach_keys: bytes = b"",
         early_input: bytes = b"",
         run: int = 0,
+        pauses: bool = False,
         registered: Callable[[], object] | None = None,
     ) -> StreamEnd:
-        """A process writes one word when it ends."""
+        """A process writes one word when it ends, so there is no output to pause."""
+        if pauses:
+            return StreamEnd(reason="gone")
         if registered:
             registered()
         own_fd = os.dup(client_fd)

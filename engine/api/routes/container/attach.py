@@ -6,6 +6,7 @@ because the copier does not know websockets. Source: moby daemon/server/router/c
 
 import socket
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 from quart import Blueprint, Response
@@ -17,7 +18,7 @@ from engine.api.http.request import current_request, request
 from engine.api.http.websocket import bridge, websocket
 from engine.api.params import Query, cause_of
 from engine.api.serializers.log_lines import LogRenderer
-from engine.drivers.interfaces.logs import LogQuery
+from engine.drivers.interfaces.logs import BeforeLastRead, LogQuery
 from engine.lib.errors import Rejected
 from engine.operations.container.console import ContainerConsole
 from engine.operations.container.logs import ContainerLogs
@@ -32,12 +33,14 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
     routes = Blueprint("attach", __name__)
 
     async def send_backlog(
-        state: ContainerState, options: AttachOptions, send: Callable[[bytes], Awaitable[None]]
+        state: ContainerState,
+        options: AttachOptions,
+        send: Callable[[bytes], Awaitable[None]],
+        before_last_read: BeforeLastRead | None = None,
     ) -> None:
-        # The stream begins after the backlog, so it lacks what is written in the meantime.
-        query = LogQuery(stdout=options.stdout, stderr=options.stderr, catches_up=Query.of(request).flag("stream"))
+        query = LogQuery(stdout=options.stdout, stderr=options.stderr)
         render = LogRenderer(multiplexed=options.multiplexed)
-        async for chunk in logs.backlog(state, query, render, request.new_charge()):
+        async for chunk in logs.backlog(state, query, render, request.new_charge(), before_last_read):
             await send(chunk)
 
     @routes.post("/containers/<name>/attach")
@@ -60,13 +63,13 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
             # Recorded before the client gets its response, and so before a start that it requests next. Does not wait
             # for the disk.
             nursery.start_soon(console.record_attach, state, cause)
-            early_input = client.early_input
-            if query.flag("logs"):
-                await send_backlog(state, options, client.send_all)
+            backlog = partial(send_backlog, state, options, client.send_all) if query.flag("logs") else None
             if query.flag("stream"):
-                end = await console.attach(state, options, client.fd, cause, early_input)
+                end = await console.attach(state, options, client.fd, cause, client.early_input, backlog)
                 if not end.is_orderly:
                     client.abandon()
+            elif backlog is not None:
+                await backlog()
         return HIJACKED
 
     @routes.get("/containers/<name>/attach/ws")
@@ -82,9 +85,12 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
             async with websocket(current_request()) as client, trio.open_nursery() as nursery:
                 nursery.start_soon(console.record_attach, state, cause)
                 nursery.start_soon(bridge, client, engine_end)
-                if query.flag("logs"):
-                    await send_backlog(state, options, client.send)
-                end = await console.attach(state, options, copier_end.fileno(), cause) if query.flag("stream") else None
+                backlog = partial(send_backlog, state, options, client.send) if query.flag("logs") else None
+                end = None
+                if query.flag("stream"):
+                    end = await console.attach(state, options, copier_end.fileno(), cause, send_backlog=backlog)
+                elif backlog is not None:
+                    await backlog()
                 client.set_outcome(is_orderly=end is None or end.is_orderly)
                 copier_end.close()  # now `bridge` sees the end of the output
         return HIJACKED

@@ -10,6 +10,7 @@ from engine.api.http.request import request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import json_stream
 from engine.api.params import Query, cause_of
+from engine.drivers.interfaces.runtime import CUT_MESSAGE
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.console import ContainerConsole
 from engine.operations.container.lifecycle import ContainerOperations
@@ -30,9 +31,14 @@ def blueprint(containers: ContainerOperations, console: ContainerConsole, sample
             raise Rejected(Reason.INVALID, f'invalid condition: "{condition}"')
 
         is_restricted = request.state.get("restriction") is not None
+        cause = cause_of(request)
 
         async def result() -> AsyncIterator[dict[str, object]]:
-            after = await containers.wait(state, condition)
+            with console.cancelled_by_cut(state, cause) as waiting:
+                after = await containers.wait(state, condition)
+            if waiting.cancelled_caught:
+                yield {"StatusCode": -1, "Error": {"Message": CUT_MESSAGE}}
+                return
             shows_error = after.error and condition in ("", "not-running")  # In dockerd, a run or a removal clears it.
             message = HIDDEN_REASON if is_restricted else after.error  # It can quote a command or an option.
             yield {"StatusCode": after.exit_code, **({"Error": {"Message": message}} if shows_error else {})}

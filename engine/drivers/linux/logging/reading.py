@@ -18,7 +18,7 @@ from contextlib import aclosing
 import trio
 
 from engine.aggregates.values.logging.files import LogFile
-from engine.drivers.interfaces.logs import ALL_LINES, LogEntry, LogQuery
+from engine.drivers.interfaces.logs import ALL_LINES, BeforeLastRead, LogEntry, LogQuery
 from engine.drivers.linux.host.inotify import Watch, Watches
 from engine.drivers.linux.logging.files import Format, LogSource, next_source, open_sources
 from engine.drivers.linux.logging.json_file import JsonFileFormat
@@ -70,8 +70,9 @@ class EntryFilter:
 class History:
     """The files of one read. Its methods block, except for `cached_batch`."""
 
-    def __init__(self, log: LogFile, query: LogQuery, charge: Charge | None) -> None:
+    def __init__(self, log: LogFile, query: LogQuery, charge: Charge | None, *, is_growing: bool) -> None:
         self.charge = charge
+        self._is_growing = is_growing
         self._path = log.path
         self._query = query
         self._format = FORMATS[log.format]()
@@ -80,7 +81,7 @@ class History:
 
     def open(self) -> None:
         self._sources = open_sources(self._path, self._format, since_ns=self._query.since_ns)
-        if not (self._query.follow or self._query.catches_up):
+        if not self._is_growing:
             for source in self._sources:
                 source.freeze()
         if self._query.tail != ALL_LINES:
@@ -120,7 +121,7 @@ class History:
 
         It is read after the last lines of this one, which were complete before the newer file was created.
         """
-        if not self._query.follow:
+        if not self._is_growing:
             return False
         if not self._sources:
             self._sources = open_sources(self._path, self._format, since_ns=0)
@@ -155,16 +156,21 @@ class FileLogs:
         *,
         render: Callable[[list[LogEntry]], T],
         ended: Callable[[], Awaitable[object]] | None = None,
+        before_last_read: BeforeLastRead | None = None,
         charge: Charge | None = None,
     ) -> AsyncGenerator[T]:
         """See engine/drivers/interfaces/logs.py."""
-        history = History(log, query, charge)
+        history = History(log, query, charge, is_growing=query.follow or before_last_read is not None)
         directory = os.path.dirname(log.path)
         try:
             # Without a directory, no process was ever started that could write.
             if not query.follow or not os.path.isdir(directory):  # noqa: ASYNC240 - one stat
                 async for batch in self._past(history, render):
                     yield batch
+                if before_last_read is not None:
+                    await before_last_read()
+                    async for batch in self._available(history, render):
+                        yield batch
                 return
             # The watch starts before the first read, so that no write in between is missed.
             with self._watches.watch(directory) as watch:

@@ -178,6 +178,8 @@ class Connection:
         self._used_at = -math.inf
         self._is_shut_down = False
         self._build = supervisor_build()
+        self.extensions: tuple[str, ...] = wire.EXTENSIONS
+        """Those of the supervisor, which is this build's until another has answered."""
         self.is_outdated = False
         """Whether the last supervisor that was connected is from another build."""
 
@@ -270,6 +272,7 @@ class Connection:
                 self._sock = sock
                 self._raw = raw
                 self.is_outdated = _is_outdated(hello)
+                self.extensions = hello.get("extensions", ())
                 if self._listener_fds is not None:
                     self.notify(KEEP_LISTENERS, {}, self._listener_fds)
                 self._connected.set()

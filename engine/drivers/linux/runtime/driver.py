@@ -53,7 +53,7 @@ from engine.drivers.linux.runtime.start_errors import (
     start_error,
 )
 from engine.drivers.linux.seccomp.compiler import Filter, filter_of
-from engine.drivers.linux.supervisor.protocol import messages
+from engine.drivers.linux.supervisor.protocol import messages, wire
 from engine.drivers.linux.supervisor.protocol.messages import Notification, Verb
 from engine.drivers.linux.supervisor.protocol.plans import CheckpointPlan, LogPlan
 from engine.lib.concurrency.bulkhead import Bulkhead
@@ -612,8 +612,11 @@ class LinuxRuntime:
         detach_keys: bytes = b"",
         early_input: bytes = b"",
         run: int = 0,
+        pauses: bool = False,
         registered: Callable[[], object] | None = None,
     ) -> StreamEnd:
+        if pauses and wire.PAUSING_ATTACHMENTS not in self._connection.extensions:
+            return StreamEnd(reason="gone")
         request = messages.AttachRequest(
             container_id=container_id,
             exec_id=exec_id,
@@ -624,6 +627,7 @@ class LinuxRuntime:
             multiplexed=multiplexed,
             detach_keys=detach_keys,
             early_input=early_input,
+            pauses=pauses,
         )
         # Without `registered`, no start waits for this request. If it gave up, a run would lose its output unnoticed.
         sent = registered or (lambda: None)

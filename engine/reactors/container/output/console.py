@@ -1,12 +1,18 @@
 """Connects the sockets of clients to the stdio of containers and execs, and resizes their terminals."""
 
-from collections.abc import Callable
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
 
 import msgspec
+import trio
 
 from engine.aggregates.container.exec import ExecState
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.runtime import StreamEnd, Streams
+from engine.lib.concurrency.background import cancelled_at_exit
+from engine.lib.concurrency.waiting import until_first
 from engine.planning.container.detach_keys import parse_detach_keys
 
 
@@ -35,12 +41,18 @@ class Consoles:
         self._streams = streams
 
     async def attach(
-        self, container_id: ContainerID, run: int, options: AttachOptions, fd: int, early_input: bytes
+        self,
+        container_id: ContainerID,
+        run: int,
+        options: AttachOptions,
+        fd: int,
+        early_input: bytes,
+        registered: Callable[[], None] | None = None,
     ) -> StreamEnd:
         """Connect the client socket `fd` to a container's stdio, until the client leaves or the container ends.
 
         `run` says which start of the container is meant; 0 means the next one. `early_input` is input that has already
-        been read from the socket.
+        been read from the socket. `registered` is called when the client is sure to get all further output.
         """
         return await self._streams.attach(
             container_id,
@@ -52,7 +64,33 @@ class Consoles:
             detach_keys=options.detach_keys,
             early_input=early_input,
             run=run,
+            registered=registered,
         )
+
+    @asynccontextmanager
+    async def paused(self, container_id: ContainerID, run: int) -> AsyncIterator[None]:
+        """Read none of a container's output during the block. Its log then has all output that was read before."""
+        is_settled = trio.Event()
+
+        async def pause() -> None:
+            await self._streams.attach(
+                container_id,
+                theirs.fileno(),
+                stdin=False,
+                stdout=False,
+                stderr=False,
+                multiplexed=False,
+                run=run,
+                pauses=True,
+            )
+            is_settled.set()
+
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            async with cancelled_at_exit() as nursery:
+                nursery.start_soon(pause)
+                await until_first(partial(trio.lowlevel.wait_readable, ours), is_settled.wait)
+                yield
 
     async def attach_exec(
         self, state: ExecState, fd: int, early_input: bytes, registered: Callable[[], None], *, is_raw: bool

@@ -47,11 +47,13 @@ class Client:
         stdin: It may still send input.
         backlog: The bytes of output that wait for it.
         disconnected: Its socket has failed.
+        pauses: No output of the process is read while it is attached.
     """
 
     __slots__ = (
         "_detach_keys",
         "_headers_deadline",
+        "_is_pause_confirmed",
         "_listening",
         "_matched",
         "_unsent",
@@ -61,6 +63,7 @@ class Client:
         "fileno",
         "key",
         "multiplexed",
+        "pauses",
         "pending_input",
         "sock",
         "state",
@@ -82,6 +85,8 @@ class Client:
         self.multiplexed = request["multiplexed"]
         self.pending_input = bytearray(request["early_input"])
         """Input from the client that the process has not read yet."""
+        self.pauses = request.get("pauses", False)
+        self._is_pause_confirmed = False
         self.backlog = 0
         self.disconnected = False
         self._unsent: list[bytearray] = []
@@ -138,6 +143,12 @@ class Client:
                 del self._unsent[0][:sent]
                 return
             del self._unsent[0]
+
+    def confirm_pause(self) -> None:
+        """Tell a client that pauses the output, once, that the log has all that was read."""
+        if self.pauses and not self._is_pause_confirmed:
+            self._is_pause_confirmed = True
+            self._send(b"\0")
 
     def stop_input(self) -> None:
         """Accept no further input, so that reading ends after what has arrived."""

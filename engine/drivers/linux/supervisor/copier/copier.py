@@ -279,6 +279,7 @@ class Copier:
         else:
             self._early_clients.setdefault(client.key, []).append(client)
             self._loop.watch(client.fileno, lambda events: self._on_early_hang_up(client), 0)
+            client.confirm_pause()
 
     def _stream_to_attach(self, key: tuple[str, str], run: int) -> Stream | None:
         """Return the stream of a run, or for 0 that of the running process."""
@@ -389,11 +390,13 @@ class Copier:
                 self._loop.unwatch(fd)
 
     def _resume(self, stream: Stream) -> None:
-        """Read the process again, unless too much still waits for a client or the log."""
+        """Read the process again, unless too much still waits for a client or the log, or a client pauses it."""
         self._report_loss(stream)
         if not stream.paused or (stream.log is not None and stream.log.full):
             return
-        if all(client.backlog <= BACKLOG_MAX // 2 for client in stream.clients):
+        for client in stream.clients:
+            client.confirm_pause()
+        if all(client.backlog <= BACKLOG_MAX // 2 and not client.pauses for client in stream.clients):
             stream.paused = False
             for fd in stream.outputs:
                 if fd not in self._hung_terminals:
@@ -513,6 +516,12 @@ class Copier:
         self._loop.unwatch(client.fileno)
         self._loop.watch(client.fileno, lambda events: self._on_client(stream, client, events), 0)
         self._await_client(stream, client)
+        if client.pauses:
+            self._pause(stream)
+            if stream.log is not None:
+                for number in stream.outputs.values():  # The beginning of a line would be in neither log nor stream.
+                    stream.log.finish(STREAM_NAMES[number], time.time_ns())
+            self._resume(stream)
 
     def _await_client(self, stream: Stream, client: Client) -> None:
         """Watch a client's socket for what the attachment needs next. If that is nothing, it ends."""

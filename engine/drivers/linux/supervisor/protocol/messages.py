@@ -105,6 +105,7 @@ class AttachRequest(RunRef):
     multiplexed: bool
     detach_keys: bytes
     early_input: bytes
+    pauses: NotRequired[bool]
 
 
 class RunningProcess(RunRef):

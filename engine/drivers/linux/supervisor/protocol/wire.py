@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 
 PROTOCOL_VERSION = 1
 """The version of messages.py and plans.py. A supervisor outlives its engine, so an upgraded engine may meet another."""
-EXTENSIONS = ("idmap", "cgroup delegation")
-"""Version 0.8 refuses a supervisor that does not list these, so a host could not go back to it."""
+PAUSING_ATTACHMENTS = "pausing attachments"
+EXTENSIONS = ("idmap", "cgroup delegation", PAUSING_ATTACHMENTS)
+"""What was added within this version. Release 0.8 refuses a supervisor that does not list the first two."""
 INLINE_MAX = 96 * 1024
 FDS_MAX = 16
 # Version 2 of marshal has no references, and every Python 3 can read it, so engine and supervisor may differ
