@@ -25,7 +25,7 @@ from engine.version import ENGINE_VERSION
 lazy from engine.api.authorization.gate import check_rules
 lazy from engine.api.http.tls import TlsTerminator
 lazy from engine.api.restricted.grants import check_sockets
-lazy from engine.cli import doctor, erase_keys, finish_upgrade, maintenance, webhook_check
+lazy from engine.cli import doctor, erase_keys, finish_upgrade, maintenance, reload, webhook_check
 lazy from engine.daemon import bootstrap
 lazy from engine.daemon.systemd import service_flags
 
@@ -84,6 +84,9 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
     if arguments.command == "erase":
         return erase_keys.run(arguments)
     try:
+        if arguments.command == "reload":
+            reload.run(arguments.pid)
+            return 0
         config = options.load(arguments)
         if arguments.command == "finish-upgrade":
             finish_upgrade.run(arguments, config)

@@ -23,6 +23,7 @@ def parser() -> argparse.ArgumentParser:
     commands = root.add_subparsers(dest="command", metavar="COMMAND", prog="ishmaeld", required=True)
     _add_doctor(commands.add_parser)
     _add_erase(commands.add_parser)
+    _add_reload(commands.add_parser)
     _add_dry_run(commands.add_parser)
     _add_finish_upgrade(commands.add_parser)
     _add_test_webhook(commands.add_parser)
@@ -51,6 +52,15 @@ def _add_doctor(add_parser: AddParser) -> None:
         "volume is given up, only if it is named",
     )
     command.add_argument("--json", action="store_true", help="print a JSON array instead of text")
+
+
+def _add_reload(add_parser: AddParser) -> None:
+    command = add_parser(
+        "reload",
+        description="Have a running engine read its configuration again, and fail if it refuses that. "
+        "`systemctl reload ishmael` runs this command.",
+    )
+    command.add_argument("pid", metavar="PID", type=int, help="the engine's process, which is in its pidfile")
 
 
 def _add_erase(add_parser: AddParser) -> None:

@@ -37,6 +37,7 @@ COMMANDS = """\
 other commands:
   ishmaeld doctor [--repair]      compare kernel and disk with the log, and repair differences
   ishmaeld erase CONTAINER...     destroy the keys of a container's environment and exec arguments
+  ishmaeld reload PID             have the engine read its configuration again, and fail if it is invalid
   ishmaeld dry-run                say whether this version can take over the log and the containers
   ishmaeld finish-upgrade         restart all containers under the supervisor of this version
   ishmaeld migrate [--dry-run]    take the place of a running Docker, with all its containers

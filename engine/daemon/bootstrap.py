@@ -30,7 +30,7 @@ from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.config import proxies, rootless
 from engine.config.authorization import names_containers
 from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split_host
-from engine.daemon import memory, process, roots, systemd
+from engine.daemon import memory, process, reload_outcome, roots, systemd
 from engine.daemon.engine import Engine
 from engine.daemon.host_facts import read_host_profile
 from engine.daemon.listeners import (
@@ -86,6 +86,7 @@ from engine.drivers.linux.storage.git import LinuxRepositories
 from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.supervisor.cgroups import prepare_parent, vacate
+from engine.drivers.linux.supervisor.kernel import memfd_create
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
@@ -101,6 +102,7 @@ from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
 from engine.lib.concurrency.waiting import until_first
 from engine.lib.entropy import SystemEntropy
 from engine.lib.errors import Rejected
+from engine.lib.files import closing_fd
 from engine.operations.refusals import Refusals
 from engine.planning.host_profile import HostProfile
 from engine.reactors.recovery.strays import kill_and_wait
@@ -156,6 +158,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
     async with AsyncExitStack() as stack:
         signals = stack.enter_context(trio.open_signal_receiver(*SIGNALS))
+        outcomes = reload_outcome.Publisher(stack.enter_context(closing_fd(memfd_create(reload_outcome.NAME))))
         with explained():
             await stack.enter_async_context(_lock_roots(config, id_map))
         metrics = stack.enter_context(metrics_listeners(config))
@@ -171,7 +174,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
                         memory.settle()
                         await engine.until_booted()
                         stalls.start()
-                        reload = partial(process.reload, engine, initial_config, reread, tls)
+                        reload = partial(process.reload, engine, initial_config, reread, tls, outcomes)
                         if await _serve(engine, sockets, restricted, metrics, tls, signals, reload):
                             close_listeners(sockets)
                             await _stop_containers_unless_they_stay(engine, signals)

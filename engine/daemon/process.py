@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level, needing_restart
-from engine.daemon import memory
+from engine.daemon import memory, reload_outcome
 from engine.daemon.engine import Engine
 from engine.lib.clock import SystemClock
 from engine.lib.concurrency import stack_dump
@@ -44,7 +44,11 @@ async def handle_signals(signals: AsyncIterator[int], reload: Callable[[], Await
 
 
 async def reload(
-    engine: Engine, initial_config: DaemonConfig, reread: Callable[[], DaemonConfig], tls: TlsTerminator | None
+    engine: Engine,
+    initial_config: DaemonConfig,
+    reread: Callable[[], DaemonConfig],
+    tls: TlsTerminator | None,
+    outcomes: reload_outcome.Publisher,
 ) -> None:
     """Handle SIGHUP: read the TLS certificates and the configuration again, and apply the reloadable settings.
 
@@ -57,12 +61,14 @@ async def reload(
         await engine.reload(new_config)
     except (ConfigError, DriverError) as error:
         logger.error("SIGHUP: the configuration is not reloaded: %s", error)  # noqa: TRY400 - a slip, not a bug
+        outcomes.publish(error=str(error))
         return
     logging.getLogger().setLevel(log_level(engine.config))
     logger.info("SIGHUP: the configuration is reloaded")
     pending = needing_restart(initial_config, new_config)
     if pending:
         logger.warning("these changes need a restart of the engine: %s", ", ".join(pending))
+    outcomes.publish(pending=tuple(pending))
 
 
 async def exit_on_third_signal(signals: AsyncIterator[int]) -> None:

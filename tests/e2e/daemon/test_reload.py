@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import ROOT, Engine, run_ishmaeld, running_engine
 
 pytestmark = pytest.mark.root
 
@@ -134,3 +134,27 @@ def test_sigusr1_dumps_the_stacks_of_all_tasks(engine: Engine) -> None:
     assert "in ContainerReactor.run" in text
     assert "Current thread" in text
     assert "quiet44" not in text
+
+
+@pytest.mark.parametrize(
+    ("text", "exit_code", "said"),
+    [
+        ('{"labels": ["rack=7"', 1, "the configuration is not reloaded"),
+        ('{"lables": ["rack=7"]}', 1, "lables"),
+        ('{"labels": ["rack=7"], "mtu": 1400}', 0, "need a restart of the engine: mtu"),
+    ],
+)
+def test_the_reload_of_the_units_ends_with_its_outcome(
+    engine: Engine, file: Path, text: str, exit_code: int, said: str
+) -> None:
+    for unit in ("ishmael", "ishmael-user"):
+        assert "ExecReload=@PREFIX@/bin/ishmaeld reload $MAINPID\n" in (ROOT / f"deploy/{unit}.service").read_text()
+    file.write_text(text)
+    done = run_ishmaeld("reload", str(engine.process.pid))
+    assert (done.returncode, said in done.stdout + done.stderr) == (exit_code, True), done
+    assert ("rack=7" in engine.json("/info")["Labels"]) == (exit_code == 0)
+
+
+def test_a_process_that_is_no_engine_gets_no_signal() -> None:
+    refused = run_ishmaeld("reload", str(os.getpid()))
+    assert (refused.returncode, "is not an engine" in refused.stderr) == (1, True)
