@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 
 ALL_PROJECTS = "--all"
@@ -312,7 +313,9 @@ def unfinished_restore(project: str) -> str:
     It is used to refuse a new backup, or a container that is not created by the restore itself. The message says how to
     finish or cancel the restore.
     """
-    remedy = f"run `docker backup restore` again as before, or give it up with `docker backup reset {project}`"
+    remedy = shell.message(
+        t"run `docker backup restore` again as before, or give it up with `docker backup reset {project}`"
+    )
     return f"the restore of the project {project} has not finished: {remedy}"
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.upgrade import Invocation
+from engine.lib import shell
 
 UPGRADES, BACKUPS = "upgrade", "backup"
 """The keys of the two streams."""
@@ -131,7 +132,7 @@ def decide(state: TimerState, command: TimerCommands) -> tuple[Event, ...]:
         case ReportTimerRun():
             known = {notice.key for notice in state.notices}
             news = (*command.results, *(notice.text for notice in command.notices if notice.key not in known))
-            lines = (f"`docker {state.timer} --all` has news.", *news) if news else ()
+            lines = (shell.message(t"`docker {state.timer} --all` has news."), *news) if news else ()
             has_changed = lines or command.notices != state.notices
             return (TimerRunReported(lines=lines, notices=command.notices),) if has_changed else ()
         case RecordUpgrade(project=project, record=record):

@@ -24,6 +24,7 @@ from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
 from engine.config.rootless import systemd_command
+from engine.lib import shell
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.printable import printable, printable_json
 lazy from engine.daemon import bootstrap
@@ -87,8 +88,10 @@ def _not_running() -> _Condition:
         severity=Severity.ERROR,
         cause="the engine is not running",
         since="",
-        remedy=f"Start it with `{systemd_command('systemctl')} restart ishmael`. "
-        f"If that fails, `{systemd_command('journalctl')} -u ishmael` has the reason.",
+        remedy=shell.message(
+            t"Start it with `{systemd_command('systemctl')} restart ishmael`. "
+            t"If that fails, `{systemd_command('journalctl')} -u ishmael` has the reason."
+        ),
     )
 
 

@@ -31,6 +31,7 @@ from engine.aggregates.volume import ReportVolumeRemoveFailed, VolumeStatus
 from engine.config.daemon import ConfigError
 from engine.eventlog.salvage import salvage
 from engine.eventlog.write.application import Application
+from engine.lib import shell
 from engine.lib.clock import SystemClock
 from engine.lib.file_patterns import matching
 from engine.lib.files import exists, is_directory, is_file, sync_path
@@ -156,7 +157,8 @@ def _why_held(state: ContainerState, writers: Sequence[str]) -> str:
     if not has_policy(policy):
         return line
     flag = f"{policy.name}:{policy.maximum_retry_count}" if policy.maximum_retry_count else policy.name
-    return f"{line} When you start it, turn its restart policy on again: docker update --restart {flag} {state.name}"
+    command = shell.command(t"docker update --restart {flag} {state.name}")
+    return f"{line} When you start it, turn its restart policy on again: {command}"
 
 
 def _set_aside(folders: Sequence[Path], set_aside: Path) -> list[Path]:
@@ -292,9 +294,9 @@ def _forgotten_data(
 
 
 def _anonymous_advice(container: ContainerState, point: MountPoint) -> str:
-    return (
-        f"{container.name} has {point.destination} in an anonymous volume. A container that you create again "
-        f"finds its files only with `-v {point.name}:{point.destination}`."
+    return shell.message(
+        t"{container.name} has {point.destination} in an anonymous volume. A container that you create again "
+        t"finds its files only with `-v {point.name}:{point.destination}`."
     )
 
 
@@ -306,10 +308,12 @@ def _lost_files(
     if lost_ids := [state.image_id for state in images if state.image_id.partition(":")[2] not in blobs]:
         # First, and by their ids, because a pull moves their tags.
         names = sorted(name for image_id in lost_ids for name in images.names_of(image_id).tags or (image_id,))
-        short_ids = " ".join(short(image_id.partition(":")[2]) for image_id in lost_ids)
+        short_ids = [short(image_id.partition(":")[2]) for image_id in lost_ids]
         yield (
-            f"These images have lost their files: {', '.join(names)}. Pull or build the versions that you need, and "
-            f"when no container has the old ones, run `docker rmi --force {short_ids}`."
+            shell.message(
+                t"These images have lost their files: {', '.join(names)}. Pull or build the versions that you need, "
+                t"and when no container has the old ones, run `docker rmi --force {short_ids}`."
+            )
         )
     lost = [state for state in containers if state.run and not exists(root / "rootfs" / state.container_id)]
     if names := sorted(state.name for state in lost):

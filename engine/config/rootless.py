@@ -26,9 +26,9 @@ def user_id() -> int:
     return user.uid if user else os.geteuid()
 
 
-def systemd_command(program: str) -> str:
+def systemd_command(program: str) -> list[str]:
     """Return `systemctl` or `journalctl`, with the option that selects this engine's service manager."""
-    return f"{program} --user" if owner() else program
+    return [program, "--user"] if owner() else [program]
 
 
 def runtime_folder() -> str:

@@ -1,7 +1,6 @@
 """Rules for the names of snapshots, and for the volumes and folders that can have them. Pure."""
 
 import posixpath
-import shlex
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import count
@@ -15,6 +14,7 @@ from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.secrets import is_bind
 from engine.aggregates.volume import NAME_BYTES_MAX, CreateVolume, VolumeState
+from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.lib.printable import printable
@@ -239,7 +239,7 @@ def about_companions(state: ContainerState, file: str, companions: Sequence[str]
     updated.
     """
     paths = sorted(companions)[:_COMPANIONS_MAX]
-    copy = f'for file in {shlex.join([file, *paths])}; do docker cp -a "{state.name}:$file" NEW_FOLDER/; done'
+    copy = shell.command(t'for file in {file} {paths}; do docker cp -a "{state.name}:$file" NEW_FOLDER/; done')
     return printable(
         f"{state.name} also writes {', '.join(paths)}, which only the container has. Bind a folder instead of the "
         f"file: stop {state.name}, make a folder that it can write, and run `{copy}`, which may find only the first "

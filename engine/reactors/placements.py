@@ -6,7 +6,6 @@ moved or dropped too. A placement is also dropped when an administrator confirms
 relative to the data root.
 """
 
-import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
@@ -24,6 +23,7 @@ from engine.config.rootless import systemd_command
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.storage import Disks
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
 from engine.planning.snapshot import has_own_files
@@ -180,7 +180,9 @@ class Placements:
             self._disks.check_root()
         except MissingDiskError as error:
             systemctl = systemd_command("systemctl")
-            remedy = f"Mount the right disk there, and restart the engine with `{systemctl} restart ishmael`."
+            remedy = shell.message(
+                t"Mount the right disk there, and restart the engine with `{systemctl} restart ishmael`."
+            )
             return [
                 Condition(
                     kind="root", subject=self._data_root, cause=error.message, remedy=remedy, stops_containers=True
@@ -217,7 +219,7 @@ class Placements:
             kind="mount",
             subject=subject,
             cause=f"the disk of {subject} is missing: it was {placement}, and is not now",
-            remedy=f"Mount the disk, or go on without it: `ishmaeld doctor --repair {shlex.quote(subject)}`.",
+            remedy=shell.message(t"Mount the disk, or go on without it: `ishmaeld doctor --repair {subject}`."),
             stops_containers=path in CONTAINER_FOLDERS,
         )
 

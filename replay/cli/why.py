@@ -4,7 +4,6 @@ The sentences are written in `replay.explain`.
 """
 
 import contextlib
-import shlex
 from argparse import SUPPRESS, Namespace
 from operator import attrgetter
 from typing import Any
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.swarm.membership import SELF
 from engine.aggregates.system.refusal import RequestRefused
+from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.rfc3339 import fixed_time_of
@@ -188,14 +188,15 @@ def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tupl
     """Make the proposed command work for a log that was named, and leave it out if it is this one."""
     if arguments.all:
         return tuple(fact for fact in facts if fact[0] != "more")
-    program = "replay " + "".join(f"--log {shlex.quote(path)} " for path in arguments.log_options)
+    log_options = shell.joined(" ", (t"--log {path:path}" for path in arguments.log_options))
+    program = shell.command(t"replay {log_options}")
     # With the user's own argument, because the object's name may belong to another one by now.
-    command = f"replay why --all {shlex.quote(arguments.object)}"
+    command = shell.command(t"replay why --all {arguments.object:operand}")
     facts = tuple((name, command if text.startswith("replay why --all ") else text) for name, text in facts)
 
     def runnable(hint: str) -> str:
         is_plugin = arguments.for_docker and hint.startswith("replay why ")
-        return ("docker " if is_plugin else program) + hint.removeprefix("replay ")
+        return ("docker" if is_plugin else program) + hint.removeprefix("replay")
 
     return tuple((name, runnable(text) if name == "more" else text) for name, text in facts)
 

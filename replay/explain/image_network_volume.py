@@ -12,6 +12,7 @@ from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.image.reference import familiar
+from engine.lib import shell
 from engine.lib.gocompat.duration import human_duration
 from engine.lib.printable import abridged
 from replay.explain.explanation import CHANGES_MAX, Change, Explanation
@@ -175,7 +176,7 @@ def _explanation(
     stream: str, name: str, text: str, *, failure: bool = False, before: tuple[Change, ...],
     facts: tuple[tuple[str, str], ...],
 ) -> Explanation:  # fmt: skip
-    more = ("more", f"replay why --all {name}")
+    more = ("more", shell.command(t"replay why --all {name}"))
     text = as_sentences(text[0].upper() + text[1:] if text.startswith(("image ", "network ", "volume ")) else text)
     return Explanation(
         stream=stream, label=name, verdict=text, failure=failure, before=before, lately=True, facts=(*facts, more)

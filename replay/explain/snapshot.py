@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from engine.aggregates import snapshot
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.volume.folders import Folder, parse_data
+from engine.lib import shell
 from engine.lib.gocompat.units import human_size
 from replay.explain.explanation import Change, Explanation
 from replay.log.names import container_name
@@ -22,7 +23,7 @@ def why_snapshot(log: Log, stream: str, times: LocalTime) -> Explanation:
         label=reference,
         verdict=as_sentences(" ".join(_sentences(log, events, times))),
         failure=failure,
-        facts=(("more", f"replay why --all {reference}"),),
+        facts=(("more", shell.command(t"replay why --all {reference}")),),
     )
 
 

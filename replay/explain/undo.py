@@ -1,9 +1,8 @@
 """Says whether a removed object can be restored, and until when."""
 
-import shlex
-
 from engine.aggregates.catalog import KEPT
 from engine.aggregates.kept import KeptState
+from engine.lib import shell
 from replay.log.reader import LogReader
 from replay.log.state import living_at
 from replay.output.local_time import LocalTime
@@ -22,6 +21,6 @@ def undo_facts(log: LogReader, stream: str, times: LocalTime) -> tuple[tuple[str
             removal = f"what {person(record.by.actor)} removed {times.at(record.at)}"
             if not record.is_restorable:
                 return (("undo", f"{removal} cannot be restored: {record.lost}"),)
-            command = f"docker undo {shlex.quote(removed.name)}"
+            command = shell.command(t"docker undo {removed.name}")
             return (("undo", f"`{command}` restores {removal}, until {times.mark(record.until)}"),)
     return ()

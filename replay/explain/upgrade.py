@@ -10,6 +10,7 @@ from engine.aggregates import backup, upgrade
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Recorded
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UpgradeState
+from engine.lib import shell
 from engine.planning.upgrade.messages import command_of, described
 from replay.explain.container.facts import why
 from replay.explain.explanation import Change, Explanation
@@ -65,7 +66,7 @@ def why_project(
         facts.append(("containers", f"{len(containers) - CONTAINERS_SHOWN} more" if containers else "none"))
     changes = [recorded for recorded in history if not isinstance(recorded.event, _BOOKKEEPING)]
     if changes:
-        facts.append(("more", f"replay why --all {project}"))
+        facts.append(("more", shell.command(t"replay why --all {project}")))
     return Explanation(
         stream=stream,
         label=project,
@@ -96,7 +97,7 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
         if last.paused_services:
             yield "only paused", ", ".join(last.paused_services)
     if held := sorted({version.service for version in state.held_versions}):
-        command = f"{command_of(is_online=last is not None and last.is_online)} --retry"
+        command = shell.command(t"{command_of(is_online=last is not None and last.is_online)} --retry")
         yield "held back", f"versions of {', '.join(held)} that were rolled back; `{command}` deploys one"
 
 

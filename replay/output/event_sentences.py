@@ -23,6 +23,7 @@ from engine.aggregates.values.network.egress import summary
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
 from engine.aggregates.values.upgrade import Failure
+from engine.lib import shell
 from engine.lib.gocompat.duration import format_duration, human_duration
 from engine.lib.gocompat.units import human_size
 from engine.planning.upgrade.messages import described
@@ -364,7 +365,9 @@ def _own_sentence(event: Event) -> str:
         case imports.ImportProgressed() if event.released:
             return f"is done with {', '.join(event.released)}"
         case imports.ImportProgressed():
-            return f"`ishmaeld {event.unfinished}` is in progress, and has reserved {len(event.reserved)} more names"
+            return shell.message(
+                t"`ishmaeld {event.unfinished}` is in progress, and has reserved {len(event.reserved)} more names"
+            )
         case disk.OutputDiscardRequested():
             return f"is deleting rotated output of {', '.join(map(short, event.containers))}"
         case disk.PlacementChanged():

@@ -9,6 +9,7 @@ from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.security import has_own_range, is_privileged_inside
 from engine.aggregates.values.network.drivers import BRIDGE, NULL
 from engine.aggregates.values.network.egress import egress_policy, with_egress
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 
 _ESCAPING_CAPABILITIES = ("ALL", "CAP_SYS_ADMIN", "CAP_SYS_MODULE", "CAP_SYS_RAWIO")
@@ -68,7 +69,8 @@ def check_new_list(state: ContainerState, entries: str) -> None:
     """
     policy = egress_policy(with_egress(state.host, entries))
     if egress_policy(state.host) is None:
-        remedy = f"create it again with the same volumes and --security-opt egress={entries}"
+        option = shell.command(t"--security-opt egress={entries}")
+        remedy = f"create it again with the same volumes and {option}"
         raise Rejected(Reason.INVALID, f"a container that was created without a list cannot get one: {remedy}")
     if state.alive and policy is not None and policy.records:
         raise Rejected(Reason.INVALID, f"a running container cannot begin to record: {how_to_stop(state)}")

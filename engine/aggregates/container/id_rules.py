@@ -12,6 +12,7 @@ from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import OWN_RANGE, has_own_range, has_writable_cgroups
 from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 
 
@@ -47,7 +48,7 @@ def default_range_warnings(requested: HostConfig, host: HostConfig, mounts: Sequ
         for point in (point for point in mounts if point.type == "bind" and point.rw and not point.idmap):
             yield (
                 f"With default-userns-mode, the container can write to {point.source} only as far as everybody can. "
-                f"To give it the owner's rights, add --security-opt idmap={point.destination}."
+                f"To give it the owner's rights, add {shell.command(t'--security-opt idmap={point.destination}')}."
             )
 
 

@@ -7,6 +7,7 @@ The right way depends on what manages the container. For example, a task of a re
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import NODE_LABEL, SERVICE_NAME_LABEL, TASK_LABEL, TASK_NAME_LABEL
+from engine.lib import shell
 
 
 def how_to_stop(state: ContainerState) -> str:
@@ -20,11 +21,11 @@ def how_to_stop(state: ContainerState) -> str:
         node_id = labels.get(NODE_LABEL, "")
         is_global = labels.get(TASK_NAME_LABEL, "").startswith(f"{service}.{node_id}.")
         if is_global:
-            stop = f"docker service update -d --constraint-add 'node.id!={node_id}' {service}"
-            resume = f"`docker service update --constraint-rm 'node.id!={node_id}' {service}`"
+            stop = shell.command(t"docker service update -d --constraint-add 'node.id!={node_id}' {service}")
+            resume = shell.message(t"`docker service update --constraint-rm 'node.id!={node_id}' {service}`")
         else:
-            stop = f"docker service scale {service}=0"
-            resume = f"`docker service scale {service}=N`, where N is its present number of replicas"
+            stop = shell.command(t"docker service scale {service}=0")
+            resume = shell.message(t"`docker service scale {service}=N`, where N is its present number of replicas")
         return f"container {state.name} is a task, so first run `{stop}` on a manager, and afterwards {resume}"
     if labels.keys() & ORCHESTRATOR_LABELS:
         return f"have the orchestrator of container {state.name} stop it first"

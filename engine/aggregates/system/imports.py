@@ -11,6 +11,7 @@ import msgspec
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.kept import ObjectKind
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 
 HOST = "host"
@@ -125,7 +126,9 @@ class ImportState(msgspec.Struct, frozen=True, kw_only=True):
         """Raise Rejected(CONFLICT) if one of these objects is still to be imported."""
         for name in map(str, objects):
             if name in self.reserved:
-                message = f"{name} is not imported from Docker yet: continue with `ishmaeld {self.unfinished}`"
+                message = shell.message(
+                    t"{name} is not imported from Docker yet: continue with `ishmaeld {self.unfinished}`"
+                )
                 raise Rejected(Reason.CONFLICT, message)
 
 
@@ -147,7 +150,9 @@ def evolve(state: ImportState, event: ImportProgressed) -> ImportState:
 def decide(state: ImportState, command: ReportImport) -> tuple[Event, ...]:
     if command.unfinished == "import-docker" and state.unfinished not in ("", command.unfinished):
         # At its end, it would release the names that the migration has yet to import.
-        raise Rejected(Reason.CONFLICT, f"a migration is unfinished: continue with `ishmaeld {state.unfinished}`")
+        raise Rejected(
+            Reason.CONFLICT, shell.message(t"a migration is unfinished: continue with `ishmaeld {state.unfinished}`")
+        )
     event = ImportProgressed(**msgspec.structs.asdict(command))
     return () if evolve(state, event) == state else (event,)
 

@@ -1,9 +1,10 @@
 """Describes drift: a difference between the state that the event log records and what really exists on the host."""
 
 import enum
-import shlex
 
 import msgspec
+
+from engine.lib import shell
 
 
 class Deviation(enum.Enum):
@@ -51,7 +52,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def consent_advice(self) -> str:
         """The advice for a difference with `needs_consent`: the command that repairs it, and what that command does."""
         effect = "deletes it for good" if self.deviation is Deviation.STRAY else "goes on without it"
-        return f"`ishmaeld doctor --repair {shlex.quote(self.subject)}` {effect}"
+        return shell.message(t"`ishmaeld doctor --repair {self.subject}` {effect}")
 
     @property
     def sentence(self) -> str:

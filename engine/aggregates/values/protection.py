@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 
 KEEP_LABEL = "ishmael.keep"
@@ -28,6 +29,8 @@ def protection_error(kind: str, name: str, services: Sequence[str] = ()) -> Reje
     owner = f" of service {services[-1]}" if services else ""
     return Rejected(
         Reason.FORBIDDEN,
-        f'cannot remove {kind} "{name}": it is protected by the label {KEEP_LABEL}{owner}; '
-        f"to remove it anyway, run `docker {kind} prune --filter protected={name}`",
+        shell.message(
+            t'cannot remove {kind} "{name}": it is protected by the label {KEEP_LABEL}{owner}; '
+            t"to remove it anyway, run `docker {kind} prune --filter protected={name}`"
+        ),
     )

@@ -19,6 +19,7 @@ from engine.api.http.streaming import Emit, progress_stream
 from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.api.serializers.times import rfc3339_nano
 from engine.api.upgrade_gate import TOKEN_HEADER
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat.duration import format_duration
 from engine.operations.swarm.access import SwarmAccess
@@ -143,7 +144,7 @@ def _explaining_swarm(swarm: SwarmAccess, name: str) -> Iterator[None]:
         yield
     except Rejected as error:
         if error.reason is Reason.NOT_FOUND and swarm.has_service(name):
-            remedy = f"run `docker service rollback {name}` on a manager"
+            remedy = shell.message(t"run `docker service rollback {name}` on a manager")
             raise Rejected(Reason.NOT_FOUND, f"{name} is a service of the swarm: {remedy}") from error
         if error.reason is Reason.NOT_FOUND and swarm.has_stack(name):
             remedy = "run `docker service rollback SERVICE` on a manager, or deploy its earlier file again"

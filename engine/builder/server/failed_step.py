@@ -14,6 +14,7 @@ from engine.drivers.interfaces.build_trees import BuildTrees, Tree, is_layer
 from engine.formats.dockerfile.interface import BuiltImage
 from engine.formats.llb.graph import Graph
 from engine.formats.llb.operations import Exec
+from engine.lib import shell
 from engine.lib.clock import Clock
 from engine.lib.errors import DriverError, Rejected
 from engine.reactors.image.registrar import ImageRegistrar
@@ -56,7 +57,8 @@ class FailedStepExporter:
         except Rejected, DriverError:
             return failed
         files = "from before the step, which had secrets" if has_secrets(operation) else "that the step has left"
-        hint = f"To open a shell in the files {files}:\n  docker run --rm -it {short(add.image_id)} /bin/sh"
+        command = shell.command(t"docker run --rm -it {short(add.image_id)} /bin/sh")
+        hint = f"To open a shell in the files {files}:\n  {command}"
         return _with_hint(failed, error, hint)
 
     async def _obstacle(self, files: Tree) -> str:

@@ -1,7 +1,6 @@
 """Decides about the objects that both engines have: which are the same, and which of Ishmael's may be removed."""
 
 import os
-import shlex
 from collections.abc import Collection
 from pathlib import Path
 
@@ -19,9 +18,10 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.plugins.discovery import discover
+from engine.lib import shell
 from engine.lib.files import is_link
 
-_DOCKER = f"docker -H unix://{units.SOCKET_BESIDE_DOCKER}"
+_DOCKER = t"docker -H unix://{units.SOCKET_BESIDE_DOCKER}"
 """Advice names its engine, because the same command in Docker would remove the original."""
 
 
@@ -96,9 +96,9 @@ def _project_of(container: Document) -> str:
 
 def _project_advice(name: str, project: str) -> str:
     """Say how to get rid of a service's container. A new name is not enough, because Compose goes by labels."""
-    return (
-        f"Compose would take it for part of Docker's project {project}, and could keep it instead of Docker's. "
-        f"Save its own files and logs, and run `{_DOCKER} rm -f {name}`. Its volumes stay"
+    return shell.message(
+        t"Compose would take it for part of Docker's project {project}, and could keep it instead of Docker's. "
+        t"Save its own files and logs, and run `{_DOCKER} rm -f {name}`. Its volumes stay"
     )
 
 
@@ -114,10 +114,10 @@ def _advice(ref: ObjectRef) -> str:
     """Say how to free the name of a container, an image or a network without losing anything."""
     name = ref.name
     if ref.kind is ObjectKind.CONTAINER:
-        return f"rename it with `{_DOCKER} rename {name} {_other_name(name)}`"
+        return shell.message(t"rename it with `{_DOCKER} rename {name} {_other_name(name)}`")
     if ref.kind is ObjectKind.IMAGE:
-        return f"rename it with `{_DOCKER} tag {name} {_other_name(name)} && {_DOCKER} rmi {name}`"
-    return f"move its containers to another network, and run `{_DOCKER} network rm {shlex.quote(name)}`"
+        return shell.message(t"rename it with `{_DOCKER} tag {name} {_other_name(name)} && {_DOCKER} rmi {name}`")
+    return shell.message(t"move its containers to another network, and run `{_DOCKER} network rm {name}`")
 
 
 def _volume_advice(volume: Document, users: Collection[ObjectRef], replaceable: Collection[ObjectRef]) -> str:
@@ -134,14 +134,14 @@ def _volume_advice(volume: Document, users: Collection[ObjectRef], replaceable: 
             f"it cannot be renamed while {', '.join(others)} has it in Ishmael. Save each one's own files and logs, "
             "remove it there without -v, and run this command again"
         )
-    removal = " && ".join([*(f"{_DOCKER} rm -f {user.name}" for user in users), f"{_DOCKER} volume rm {name}"])
+    removal = shell.joined(" && ", [*(t"{_DOCKER} rm -f {user.name}" for user in users), t"{_DOCKER} volume rm {name}"])
     if "device" in (volume["Options"] or {}):
-        return f"its files stay on their device if you run `{removal}`"
+        return shell.message(t"its files stay on their device if you run `{removal}`")
     if mounts := mounts_in(str(data.parent)):
         return f"unmount {mounts[-1]}, give that disk up as `ishmaeld doctor` says, and run this command again"
     if is_link(data) or is_link(data.parent):
-        return f"it is a link, and its files stay in {trees.real_path(data)} if you run `{removal}`"
-    return f"rename it with `{_DOCKER} volume create -o from={name} {_other_name(name)} && {removal}`"
+        return shell.message(t"it is a link, and its files stay in {trees.real_path(data)} if you run `{removal}`")
+    return shell.message(t"rename it with `{_DOCKER} volume create -o from={name} {_other_name(name)} && {removal}`")
 
 
 def _other_name(name: str) -> str:

@@ -22,6 +22,7 @@ from engine.cli.migration.trees import real_path
 from engine.config.daemon import ConfigError
 from engine.config.disk import limit_bytes
 from engine.drivers.linux.storage.disks import file_system_of
+from engine.lib import shell
 from engine.lib.files import exists, is_directory
 from engine.lib.gocompat.units import human_size
 
@@ -173,10 +174,10 @@ def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
     name = "-".join(("ishmael", *copy.target.relative_to(data_root).parts))
     candidates = (parent / f"{name}-{number}" for number in itertools.count(1))
     folder = next(path for path in candidates if not exists(path))
-    return (
-        f"To stay on the disk at {disk}, create a folder that only root can enter: `mkdir -m 700 {folder}`. Then run "
-        f"{_STOP_ISHMAEL}, and make {copy.target} a link to a new folder there, such as {folder / copy.target.name}. "
-        "Move any files that it has now into that folder, and run `systemctl start ishmael`."
+    return shell.message(
+        t"To stay on the disk at {disk}, create a folder that only root can enter: `mkdir -m 700 {folder}`. Then run "
+        t"{_STOP_ISHMAEL}, and make {copy.target} a link to a new folder there, such as {folder / copy.target.name}. "
+        t"Move any files that it has now into that folder, and run `systemctl start ishmael`."
     )
 
 

@@ -19,6 +19,7 @@ from engine.cli.migration.source import DockerObjects
 from engine.cli.migration.trees import is_elsewhere, mounts_below
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.lib import shell
 from engine.lib.files import is_directory, names_in
 from engine.planning.imports import ImportStatus
 
@@ -45,8 +46,11 @@ def check_import(root: DockerRoot, socket: str, config: DaemonConfig) -> None:
     say(*problems)
     if problems:
         raise ConfigError(
-            f"Do not delete {root.path}. `ishmaeld import-docker {root.path}` imports objects that are missing, and "
-            "replaces none. If you have saved everything else that is listed, go on without this check"
+            shell.message(
+                t"Do not delete {root.path}. `ishmaeld import-docker {root.path:path}` imports objects that are "
+                t"missing, and replaces none. If you have saved everything else that is listed, go on without this "
+                t"check"
+            )
         )
     say(f"Everything in {root.path} was imported, and no container uses it.")
 
@@ -70,7 +74,7 @@ async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list
         with trio.CancelScope(shield=True):
             await launcher.retire(idle_s=0)
     if status.recorded.unfinished:
-        problems.append(f"`ishmaeld {status.recorded.unfinished}` has not finished")
+        problems.append(shell.message(t"`ishmaeld {status.recorded.unfinished}` has not finished"))
     return [*filter(None, problems), *_unknown_files(root.path), *_shared_files(root.path, status, data_root)]
 
 
@@ -112,7 +116,7 @@ async def _change_of_volume(
     else:
         problem = f"{volume.ref} was imported, but the log does not say whether it has changed in Docker since"
     if own := await inspect(ishmael, volume.ref):
-        problem += f": compare it with `diff -rq {data} {own['Mountpoint']}`"
+        problem += shell.message(t": compare it with `diff -rq {data} {own['Mountpoint']}`")
     return problem
 
 

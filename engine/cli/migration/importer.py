@@ -44,6 +44,7 @@ from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.sandbox.trees import Overlay
+from engine.lib import shell
 
 IMPORTED = "imported"
 EXISTS = "exists already"
@@ -286,7 +287,9 @@ class Importer:
         self.warnings += (f"{container.ref} gets another {key}" for key in records.changed_settings(body, created))
         if body["HostConfig"]["LogConfig"]["Type"] == "journald":
             self.warnings.append(
-                f"{container.ref} has its earlier output only in `journalctl CONTAINER_ID={record['ID'][:12]}`"
+                shell.message(
+                    t"{container.ref} has its earlier output only in `journalctl CONTAINER_ID={record['ID'][:12]}`"
+                )
             )
         if record["Endpoints"].get("bridge", {}).get("DNSNames"):  # dockerd sets them only at a rename.
             self.notes.append(f"{container.ref} is no longer found by its name on the network bridge")

@@ -50,6 +50,7 @@ from engine.daemon import bootstrap
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.network import docker_leftovers
 from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.lib import shell
 from engine.lib.errors import DriverError, Rejected, first_of
 from engine.lib.files import exists, has_entry, is_directory, names_in
 from engine.planning.imports import ImportStatus, import_status
@@ -198,7 +199,7 @@ class _Forward(_Migration):
             say("Ishmael has taken the place of Docker. `ishmaeld migrate-back` goes back.")
         else:
             say("This host was migrated earlier. Nothing was checked or changed now.")
-        say(f"Before you delete Docker's data, run `ishmaeld check-import {progress.docker_root}`.")
+        say(shell.message(t"Before you delete Docker's data, run `ishmaeld check-import {progress.docker_root}`."))
         if os.environ.get("DOCKER_HOST", "").endswith(units.SOCKET_BESIDE_DOCKER):
             say(f"Ishmael now listens on {units.DOCKER_SOCKET}: run `unset DOCKER_HOST`.")
 
@@ -582,9 +583,11 @@ def _acceptable_with_force(*, is_accepted: bool) -> Iterator[None]:
 
 
 def _about_timers() -> list[str]:
-    timers = " ".join(units.enabled_timers())
+    timers = list(units.enabled_timers())
     return (
-        [f"These timers do not work with Docker. Turn them off: `systemctl disable --now {timers}`"] if timers else []
+        [shell.message(t"These timers do not work with Docker. Turn them off: `systemctl disable --now {timers}`")]
+        if timers
+        else []
     )
 
 
@@ -624,6 +627,8 @@ def _check_movable(running: Sequence[str], plan: Plan, own_default_network: Docu
         raise ConfigError(f"a running container cannot be imported ({'; '.join(stuck)}). Repair or stop it")
     if names := ", ".join(endpoint["Name"] for endpoint in own_default_network.get("Containers", {}).values()):
         raise ConfigError(
-            f"Ishmael's default network gets the addresses of Docker's: first disconnect {names} from it, with "
-            f"`docker -H unix://{units.SOCKET_BESIDE_DOCKER} network disconnect bridge NAME`"
+            shell.message(
+                t"Ishmael's default network gets the addresses of Docker's: first disconnect {names} from it, with "
+                t"`docker -H unix://{units.SOCKET_BESIDE_DOCKER} network disconnect bridge NAME`"
+            )
         )

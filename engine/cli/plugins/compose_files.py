@@ -4,7 +4,6 @@ Compose does not print which files it reads, so this finds them in the same way.
 """
 
 import os
-import shlex
 from argparse import Namespace
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose, compose_options
 from engine.cli.plugins.projects import COMPOSE, absolute, folder_of, projects_in_folder, service_containers
+from engine.lib import shell
 from engine.lib.files import is_file
 
 _FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
@@ -39,8 +39,11 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
     has_other_copy = is_elsewhere and _existing(labels.get(f"{COMPOSE}project.config_files", "").split(","))
     if has_other_copy and arguments.online and not arguments.project_name:
         raise CommandError(
-            f"{project} was deployed from {former_folder}, which still has its files. To deploy it from this folder "
-            f"from now on, add `-p {project}`. If this is another project, such as one for tests, name that with `-p`."
+            shell.message(
+                t"{project} was deployed from {former_folder}, which still has its files. To deploy it from this "
+                t"folder from now on, add `-p {project}`. If this is another project, such as one for tests, name that "
+                t"with `-p`."
+            )
         )
 
     def labelled(label: str, row: Mapping[str, Any] = newest) -> list[str]:
@@ -54,7 +57,7 @@ def check_same_deployment(client: Client, compose: Compose, arguments: Namespace
         deployed = sorted({path for row in rows for path in labelled("config_files", row)})
         if dropped := next((path for path in deployed if os.path.basename(path) not in named), ""):
             problem = f"{project} was deployed with {dropped}, which `-f` keeps Compose from reading"
-            raise CommandError(f"{problem}. Add `-f {shlex.quote(dropped)}`, or remove that file.")
+            raise CommandError(shell.message(t"{problem}. Add `-f {dropped:path}`, or remove that file."))
     _check_same_files(compose, arguments, project, labelled("config_files"), labelled("environment_file"))
 
 
@@ -74,7 +77,7 @@ def _check_same_files(
         options += [word for path in env_files for word in ("--env-file", path)]
         raise CommandError(
             f"{project} was deployed with {unread[0]}, which this run does not read: "
-            f"add the options `{shlex.join(options)}`.\n"
+            f"add the options `{shell.command(t'{options}')}`.\n"
             f"To do without that file, name the others with `-f`{'' if unread[0] in files else ' and `--env-file`'}."
         )
 

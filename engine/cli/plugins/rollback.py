@@ -9,6 +9,7 @@ from urllib.parse import quote
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.output import ago, print_outcome, print_table, print_warnings, say
 from engine.cli.plugins.plugin import Argument, Command, run_plugin
+from engine.lib import shell
 
 _ROLLED_BACK = 3
 """The exit code of an upgrade that was rolled back. For this command, that is a success."""
@@ -53,7 +54,9 @@ def _change(upgrade: Mapping[str, Any], service: str) -> str:
 
 def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
     if arguments.to and not (arguments.to.isdecimal() and int(arguments.to)):
-        raise CommandError(f"--to needs the number of an upgrade; see `docker rollback --list {arguments.project}`.")
+        raise CommandError(
+            shell.message(t"--to needs the number of an upgrade; see `docker rollback --list {arguments.project}`.")
+        )
     query = {"to": arguments.to, "with-data": arguments.with_data, "force": arguments.force}
     query["accept-folders"] = arguments.accept_folders
     plan = client.json("POST", path, {**query, "dry-run": True})
@@ -69,7 +72,10 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
         query |= {"to": str(plan["Number"]), "revision": plan["Revision"]}
         outcome = client.post_json(path, None, query, plan["Registries"])["Outcome"]
     except KeyboardInterrupt:
-        print(f"If the rollback has begun, it continues. `docker why {arguments.project}` shows it.", file=sys.stderr)
+        print(
+            shell.message(t"If the rollback has begun, it continues. `docker why {arguments.project}` shows it."),
+            file=sys.stderr,
+        )
         raise
     print_outcome(outcome)
     raise SystemExit(0 if outcome["ExitCode"] == _ROLLED_BACK else outcome["ExitCode"])

@@ -28,6 +28,7 @@ from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
 from engine.cli.plugins.projects import COMPOSE, duration_of, first_containers, projects_in_folder, service_containers
 from engine.cli.plugins.upgrade_all import upgrade_all
+from engine.lib import shell
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
 ENGINE_RETURN_S = 300
@@ -100,7 +101,11 @@ class _Run:
             if not self.has_begun:
                 raise
             if isinstance(error, KeyboardInterrupt) and self._is_applied:
-                say(f"The engine goes on with the check. `docker rollback {self.name}` aborts the upgrade.")
+                say(
+                    shell.message(
+                        t"The engine goes on with the check. `docker rollback {self.name}` aborts the upgrade."
+                    )
+                )
                 raise
         say("The upgrade was interrupted. Waiting for the engine to end it.")
         return self._await_outcome()
@@ -280,7 +285,9 @@ class _Run:
             with suppress(ConnectionLostError):
                 return self._client.json("GET", _path(self.name, "outcome"))
             time.sleep(1)
-        line = f"The engine does not answer. It ends the upgrade at its next start; see `docker why {self.name}` then."
+        line = shell.message(
+            t"The engine does not answer. It ends the upgrade at its next start; see `docker why {self.name}` then."
+        )
         return {"ExitCode": BROKEN, "Lines": [line], "Details": []}
 
 

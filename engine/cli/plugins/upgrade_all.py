@@ -5,9 +5,9 @@ nothing reads a project's files, or a user's logins and plugins, with other righ
 """
 
 import os
-import shlex
 from argparse import Namespace
 from collections.abc import Callable, Collection, Mapping, Sequence
+from string.templatelib import Template
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -28,6 +28,7 @@ from engine.cli.plugins.compose_files import default_paths
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED
 from engine.cli.plugins.projects import COMPOSE, duration_of, service_containers
+from engine.lib import shell
 from engine.lib.files import is_directory, is_file
 from engine.lib.printable import abridged
 
@@ -111,15 +112,15 @@ def _take(client: Client, project: str, arguments: Namespace, repeat: Repeat) ->
     if deployments and not _real_paths(deployments[0].files) <= _real_paths(invocation["ComposeFiles"]):
         # The recorded options would drop the settings of the file that `compose up` has added since.
         own_options = options[len(invocation["Options"]) :]
-        command = f"{_command_for(project, deployments[0])} {shlex.join(own_options)}".rstrip()
+        command = t"{_command_for(project, deployments[0])} {own_options}"
     try:
         account = account_of(record["Uid"], invocation["Folder"])
     except CommandError as error:
-        return _skipped(project, "user", f"its user is gone. {error} As its new owner, run `{command}`.")
+        return _skipped(project, "user", shell.message(t"its user is gone. {error} As its new owner, run `{command}`."))
     if os.geteuid() not in (0, account.user.pw_uid):
         raise CommandError(f"Only root can upgrade {project} as {account.user.pw_name}.")
 
-    advice = f"Check its files, and then run `{command}` as {account.user.pw_name}."
+    advice = shell.message(t"Check its files, and then run `{command}` as {account.user.pw_name}.")
     # Compose's hash of a service lacks some settings, such as the files of its secrets.
     if deployments and (unread := sorted(_real_paths(deployments[0].files) - _real_paths(files))):
         return _skipped(project, "changed", f"it was deployed with {unread[0]} since its last upgrade. {advice}")
@@ -146,9 +147,9 @@ def _about_moved(project: str, folder: str, record: Mapping[str, Any]) -> Result
     """Advise commands that name the project, because a folder with another name would get new, empty volumes."""
     recorded = record["Invocation"]["Options"]
     name = [] if "--project-name" in recorded else ["--project-name", project]
-    up = shlex.join(["docker", "compose", *name, *recorded, "up", "-d"])
-    upgrade = shlex.join(["docker", "upgrade", *name, *_options_of(record)])
-    advice = f"If it was moved, run `{up} && {upgrade}` in its new place."
+    up = t"docker compose {name} {recorded} up -d"
+    upgrade = t"docker upgrade {name} {_options_of(record)}"
+    advice = shell.message(t"If it was moved, run `{up} && {upgrade}` in its new place.")
     return _skipped(project, "moved", f"its files are gone from {folder}. {advice}")
 
 
@@ -177,11 +178,11 @@ def _without_record(client: Client, project: str, rows: Sequence[Any], *, is_fro
     used = max(deployments, key=lambda deployment: len(deployment.files))
     if skipped := _about_writable(client, project, used.folder, [*used.files, *used.env_files]):
         return skipped
-    advice = f"As its owner, run `{_command_for(project, used)}`, with any `--profile` that it has."
+    advice = shell.message(t"As its owner, run `{_command_for(project, used)}`, with any `--profile` that it has.")
     return _skipped(project, "unrecorded", f"no `docker upgrade` of it is recorded. {advice}")
 
 
-def _command_for(project: str, deployment: Deployment) -> str:
+def _command_for(project: str, deployment: Deployment) -> Template:
     """Return the `docker upgrade` for a deployment. It names no default files, so that a later override counts."""
     folder = deployment.folder
     has_default_files = deployment.files == files_in(folder)
@@ -219,8 +220,8 @@ def _options_of(record: Mapping[str, Any]) -> list[str]:
     return options
 
 
-def _command(folder: str, options: Sequence[str]) -> str:
-    return f"cd {shlex.quote(folder)} && {shlex.join(['docker', 'upgrade', *options])}"
+def _command(folder: str, options: Sequence[str]) -> Template:
+    return t"cd {folder:path} && docker upgrade {options}"
 
 
 def _failed(client: Client, project: str, error: str) -> Result:

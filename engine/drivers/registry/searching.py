@@ -14,6 +14,7 @@ from engine.drivers.registry.auth import challenges_of
 from engine.drivers.registry.errors import UNREADABLE, unreachable, unreachable_host
 from engine.drivers.registry.policy import Endpoint
 from engine.drivers.registry.session import Session
+from engine.lib import shell
 from engine.lib.errors import DriverError, ErrorKind
 
 _HUB_INDEX = Endpoint(base=f"https://{LEGACY_DEFAULT_DOMAIN}", host=LEGACY_DEFAULT_DOMAIN)
@@ -43,11 +44,11 @@ async def search(
         raise failures[0]
     last_url = f"{endpoints[-1].base}/v1/"
     if len(failures) == 1:
-        hint = (
-            f". If this private registry supports only HTTP or HTTPS with an unknown CA certificate, add "
-            f"`--insecure-registry {domain}` to the daemon's arguments. In the case of HTTPS, if you have access to "
-            f"the registry's CA certificate, no need for the flag; place the CA certificate at "
-            f"{session.hosts.policy.certs_dir}/{domain}/ca.crt"
+        hint = shell.message(
+            t". If this private registry supports only HTTP or HTTPS with an unknown CA certificate, add "
+            t"`--insecure-registry {domain}` to the daemon's arguments. In the case of HTTPS, if you have access to "
+            t"the registry's CA certificate, no need for the flag; place the CA certificate at "
+            t"{session.hosts.policy.certs_dir}/{domain}/ca.crt"
         )
         message = f"invalid registry endpoint {last_url}: {failures[0].message}{hint}"
         raise DriverError("search", message, kind=ErrorKind.INVALID)

@@ -12,6 +12,7 @@ from engine.aggregates.backup import BackupState, MountPoints, SavedFolder, Serv
 from engine.aggregates.values.volume.folders import TEMPORARY_FOLDER, Folder, is_within
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 
 
@@ -68,9 +69,11 @@ def _lost_folder(project: str, entry: Entry, problem: str) -> Rejected:
     mount = entry.mounts[0]
     return Rejected(
         Reason.CONFLICT,
-        f"the last backup had files for {mount.path} of {mount.service}, but {entry.source} {problem}: stop the "
-        "project, and correct that path or put the former folder in its place; if the data there is what you want, "
-        f"also as a copy or from another disk, run `docker backup reset {project}`",
+        shell.message(
+            t"the last backup had files for {mount.path} of {mount.service}, but {entry.source} {problem}: stop the "
+            t"project, and correct that path or put the former folder in its place; if the data there is what you "
+            t"want, also as a copy or from another disk, run `docker backup reset {project}`"
+        ),
     )
 
 
@@ -80,7 +83,7 @@ async def _checked_mount_points(inventory: Inventory, last: BackupState, files: 
     for entry in inventory:
         if entry.source in remembered and entry.category is Category.NO_DATA and entry.mounts:
             problem = f"the last backup had {entry.source}, which is now a pipe, a socket or a device"
-            remedy = f"if that was meant, run `docker backup reset {project}`"
+            remedy = shell.message(t"if that was meant, run `docker backup reset {project}`")
             raise Rejected(Reason.CONFLICT, f"{problem}: move the data back; {remedy}")
     trees = (tree for method in (Method.SNAPSHOT, Method.COPY) for tree in inventory.trees(method))
     for tree in (tree for tree in trees if tree.kind is not Kind.VOLUME):
@@ -91,7 +94,7 @@ async def _checked_mount_points(inventory: Inventory, last: BackupState, files: 
         for point in gone:
             if not _is_in(point, excluded):
                 problem = f"the last backup had files of {folder} from a disk at {point}, which is not mounted now"
-                remedy = f"if the disk is gone for good, run `docker backup reset {project}`"
+                remedy = shell.message(t"if the disk is gone for good, run `docker backup reset {project}`")
                 raise Rejected(Reason.CONFLICT, f"{problem}: mount it and restart the containers; {remedy}")
         remembered[folder] = (*(point for point in present if not _is_in(point, excluded)), *gone)
     return remembered

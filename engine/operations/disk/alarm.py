@@ -17,6 +17,7 @@ from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.disk_space import keep_reserve
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.units import human_size
 from engine.operations.disk.reclaim import SpaceReclaimer
@@ -147,7 +148,9 @@ class DiskAlarm:
         sizes = {"images": stored_bytes(*views.images)}
         sizes |= {f"snapshot {state.reference}": state.size_bytes for state in views.snapshots}
         for name, size in protected_sizes(views).items():
-            sizes[f"the rollback target of {name}, which `docker rollback --forget {name}` deletes"] = size
+            sizes[shell.message(t"the rollback target of {name}, which `docker rollback --forget {name}` deletes")] = (
+                size
+            )
         with contextlib.suppress(DriverError):
             sizes |= {f"volume {state.name}": size for state, size in await self._sizes.volumes()}
         with contextlib.suppress(DriverError):

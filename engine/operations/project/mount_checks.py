@@ -14,6 +14,7 @@ from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
 from engine.eventlog.store import StateStore
 from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method, Mount, Purpose
+from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError, Rejected
 from engine.operations.container.files import ContainerFiles
@@ -132,7 +133,7 @@ class MountChecks:
             return f"the folder {mount.source} of {state.name} was replaced by a file", "Move it back."
         if not state.has_been_started or not _is_checked(inventory, entry, mount):
             return None
-        restart = f"run `docker restart {state.name}`"
+        restart = shell.message(t"run `docker restart {state.name}`")
         subject = f"the {entry.kind.value} {mount.source} of {state.name}"
         needs_files = mount.is_writable or entry.category is Category.LEFT_OUT
         if not entry.exists and needs_files:
@@ -144,15 +145,20 @@ class MountChecks:
         if source in state.recreated_binds and entry.method is not Method.NONE and not is_temporary:
             return (
                 f"{subject} was missing at a start, which has created an empty one",
-                f"Check what was written there. If the project was moved, run `docker compose -p {inventory.project} "
-                "up -d` in its new place, with its options. Otherwise mount the disk, or replace the new folder by the "
-                f"former one, and {restart}. Any start by hand goes on without the former data.",
+                shell.message(
+                    t"Check what was written there. If the project was moved, run "
+                    t"`docker compose -p {inventory.project} up -d` in its new place, with its options. Otherwise "
+                    t"mount the disk, or replace the new folder by the former one, and {restart}. Any start by hand "
+                    t"goes on without the former data."
+                ),
             )
         if not state.alive:
             return None
         change = await self._change_of(entry, mount, state)
         if entry.kind is Kind.FILE and await self._writes_former_file(change, mount, state):
-            remedy = f"Get what it has written with `docker cp {state.name}:{mount.path} FILE`, and then {restart}."
+            remedy = shell.message(
+                t"Get what it has written with `docker cp {state.name}:{mount.path} FILE`, and then {restart}."
+            )
             return f"{subject} was replaced, as editors do, and the container has written to the former one", remedy
         if await self._matters(change, entry, mount):
             remedy = f"Mount its disk or move it back. If the change was meant, {restart}."

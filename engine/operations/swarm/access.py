@@ -12,6 +12,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import short
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.operations.swarm.interfaces import Swarm, SwarmAttachments, SwarmManager
 from engine.planning.swarm.membership import PREPARING, SwarmStatus
@@ -92,7 +93,7 @@ class SwarmAccess:
 
     async def note_removal(self, kind: ObjectKind, name: str, object_id: str, cause: Cause) -> None:
         """Record that a swarm object was removed, so that `docker undo` can explain why it cannot restore it."""
-        command = f"replay at now inspect {short(object_id)}"
+        command = shell.command(t"replay at now inspect {short(object_id)}")
         reason = f"objects of a swarm are not kept (`{command}` shows its last specification)"
         await self._retention.note_removal(kind, name, cause, reason)
 

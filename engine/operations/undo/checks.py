@@ -23,6 +23,7 @@ from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.storage import BlobReader, LayerReader
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat.units import human_size
 from engine.planning.container.status import is_stopped
@@ -135,8 +136,10 @@ class FileChecks:
                 removal_id = next(removal.id for removal in removals if fullest in removal.records)
                 size, earlier_size = (human_size(sizes[record.kept_id]) for record in (restored, fullest))
                 warnings.append(
-                    f"{restored.removed} has {size}, but had {earlier_size} at an earlier removal; "
-                    f"`docker undo --replace {short(removal_id)}` restores that one"
+                    shell.message(
+                        t"{restored.removed} has {size}, but had {earlier_size} at an earlier removal; "
+                        t"`docker undo --replace {short(removal_id)}` restores that one"
+                    )
                 )
         return warnings
 
@@ -198,7 +201,7 @@ class HostChecks:
             if (created := removed.container) and (earlier := created.earlier):
                 may_start = removed.was_running or (earlier.started_at and has_policy(created.host.restart_policy))
                 if may_start and (rival := await self._newer_writer(created, leaving)):
-                    remedy = f"`docker start {removed.name}` starts it"
+                    remedy = shell.message(t"`docker start {removed.name}` starts it")
                     notes.append(f"{removed} is not started, because {rival}; {remedy}")
                     created = replace(created, earlier=replace(earlier, is_superseded=True))
                     removed = replace(removed, was_running=False, container=created)

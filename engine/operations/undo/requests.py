@@ -25,6 +25,7 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.successors import SuccessorRemover
@@ -232,8 +233,10 @@ class UndoOperations:
         projects = projects_needing(store.views)
         records = [record for record in removal.records if record.kept_id not in projects]
         warnings = [
-            f"{record.removed} is kept for a rollback; "
-            f"`docker rollback --forget {projects[record.kept_id]}` releases it"
+            shell.message(
+                t"{record.removed} is kept for a rollback; "
+                t"`docker rollback --forget {projects[record.kept_id]}` releases it"
+            )
             for record in removal.records
             if record.kept_id in projects
         ]

@@ -12,6 +12,7 @@ from engine.aggregates.values.upgrade import Member
 from engine.aggregates.values.volume.folders import Data
 from engine.eventlog.store import StateStore
 from engine.formats.project.inventory import Kind, Method, Purpose
+from engine.lib import shell
 from engine.lib.errors import Rejected
 from engine.operations.project.survey import ProjectSurveyor, Survey, SurveyRequest
 from engine.operations.upgrade.observer import ProjectObserver
@@ -93,7 +94,9 @@ class UpgradePlanner:
         files = {mount.source for entry in run.survey.inventory if entry.kind is Kind.FILE for mount in entry.mounts}
         if replaced := [found for found in await self._surveyor.replaced_sources(run.survey) if found.source in files]:
             source, _, container = replaced[0]
-            return f"{source} was replaced, and {container} has the former one until `docker restart {container}`"
+            return shell.message(
+                t"{source} was replaced, and {container} has the former one until `docker restart {container}`"
+            )
         # The service may have reloaded that file, so this matters only on a night on which it would be restarted.
         if run.request.invocation and (
             edited := await self._surveyor.find_edited_file(

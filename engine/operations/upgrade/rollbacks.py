@@ -30,6 +30,7 @@ from engine.aggregates.values.upgrade import Outcome
 from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.errors import DriverError, Reason, Rejected, prefixed
 from engine.operations.undo.requests import UndoOperations
 from engine.operations.upgrade.observer import ProjectObserver
@@ -206,7 +207,10 @@ class RollbackOperations:
         )
         if target is None:
             problem = f"has no upgrade {options.to}" if options.to else "has no upgrade that was not taken back"
-            raise Rejected(Reason.NOT_FOUND, f"{state.project} {problem}; see `docker rollback --list {state.project}`")
+            raise Rejected(
+                Reason.NOT_FOUND,
+                shell.message(t"{state.project} {problem}; see `docker rollback --list {state.project}`"),
+            )
         return target
 
     async def _plan(self, state: UpgradeState, upgrade: Upgrade, options: RollbackOptions, cause: Cause) -> Rollback:

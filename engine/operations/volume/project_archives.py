@@ -20,6 +20,7 @@ from engine.aggregates.values.labels import check_volume_labels
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, overlap, parse_data
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
@@ -176,7 +177,7 @@ def _check_prefixes(volumes: Collection[str], project: str, others: Collection[s
     named = (name for name in volumes if not ANONYMOUS_VOLUME.fullmatch(name))
     if outside := sorted(name for name in named if not name.startswith(f"{project}_") and name not in others):
         problem = f"the archive has volumes whose names do not begin with {project}_, and which other projects may use"
-        flags = " ".join(f"--volume {name}" for name in outside)
+        flags = shell.command(shell.joined(" ", (t"--volume {name}" for name in outside)))
         raise Rejected(Reason.INVALID, f"{problem}: to create them, add {flags}")
 
 

@@ -54,6 +54,7 @@ from engine.drivers.interfaces.runtime import Meter
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader, StopWriters
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.printable import printable
 from engine.operations.volume.restores import InPlaceRestore, Restore, Sizes, SwapRestore
@@ -341,7 +342,9 @@ class SnapshotOperations:
     async def _check_no_folder(self, name: VolumeName) -> None:
         """Raise Rejected if the swap that fills a new volume would delete data that the log does not know."""
         if self._store.views.volumes.get(name) is None and name in await self._volumes.list():
-            remedy = f"create the volume to use its files, or delete them with `ishmaeld doctor --repair {name}`"
+            remedy = shell.message(
+                t"create the volume to use its files, or delete them with `ishmaeld doctor --repair {name}`"
+            )
             raise Rejected(Reason.CONFLICT, f"the folder of volume {name} exists, but the volume does not: {remedy}")
 
     async def _undo_failed_swaps(self, references: Sequence[str], cause: Cause) -> None:

@@ -16,6 +16,7 @@ from engine.aggregates.values.ids import ImageID, short
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import familiar, parse
 from engine.aggregates.values.image.target import Target
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.planning.claims import Claims, Deleter
 from engine.planning.image.names import change_names
@@ -182,9 +183,9 @@ class RemovalPlans:
         name = self._images.names_leading_to(state.image_id).all[0]
         if not force:
             platform = self._images.resolve_image(state, name).platform
-            message = (
-                f"image is the platform {platform} of {familiar(name)}, which --force would remove with all its "
-                f"platforms; to remove only this one, run `docker rmi --force --platform {platform} {familiar(name)}`"
+            message = shell.message(
+                t"image is the platform {platform} of {familiar(name)}, which --force would remove with all its "
+                t"platforms; to remove only this one, run `docker rmi --force --platform {platform} {familiar(name)}`"
             )
             raise Conflict(state.image_id, message).refusal()
         return self.of(name, force=True)

@@ -14,6 +14,7 @@ from engine.formats.project.inventory import (
     Purpose,
 )
 from engine.formats.project.listing import with_reason
+from engine.lib import shell
 
 UNCOPYABLE = ("/", "/etc", "/usr")
 """restic needs the links in these folders to run, and a backup follows no link in a folder that it copies."""
@@ -47,7 +48,7 @@ def refusals_of(inventory: Inventory) -> Iterator[Omission]:
 def undecided(inventory: Inventory) -> Iterator[str]:
     """Yield a sentence for each entry that a backup lacks until the user decides about it, with both choices."""
     for entry in (entry for entry in inventory if entry.is_undecided):
-        choices = [f"use `--exclude {entry.source}` to keep it out"]
+        choices = [shell.message(t"use `--exclude {entry.source}` to keep it out")]
         mount = inventory.mount_to_label(entry)
         if entry.category is Category.BEHIND_LINK:
             choices.insert(0, "remove that link, or name the real path in the Compose file if you have made the link")
@@ -69,7 +70,9 @@ def _can_be_copied(entry: Entry) -> bool:
 def _about_backup(entry: Entry, obstacle: Obstacle) -> tuple[str, str]:
     if entry.category is Category.WRITABLE:
         return obstacle.problem, "Its service is not in the Compose file: name its profile, or remove it."
-    return f"{entry.name} cannot be saved: {obstacle.problem}", f"To do without it, use `--exclude {entry.source}`."
+    return f"{entry.name} cannot be saved: {obstacle.problem}", shell.message(
+        t"To do without it, use `--exclude {entry.source}`."
+    )
 
 
 def _with_labels(inventory: Inventory, service: str, obstacles: dict[str, Obstacle]) -> Omission:

@@ -11,6 +11,7 @@ from engine.aggregates.swarm.task import Phase, TaskState
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.network.drivers import MTU_OPTION
 from engine.aggregates.values.swarm.data_path import PathFault
+from engine.lib import shell
 from engine.lib.printable import printable
 from engine.projections.swarm.stopwatch import Stopwatch
 
@@ -52,9 +53,9 @@ def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Conditio
     if fault.mtu:
         kind = "mtu"
         cause = f"packets of {fault.mtu} bytes from {node_name} do not reach {peer_name}, although small ones do"
-        remedy = (
-            f"Raise the MTU between them to {fault.mtu}, or create the overlay networks, including ingress, with a"
-            f" smaller `--opt {MTU_OPTION}`."
+        remedy = shell.message(
+            t"Raise the MTU between them to {fault.mtu}, or create the overlay networks, including ingress, with a"
+            t" smaller `--opt {MTU_OPTION}`."
         )
     else:
         kind = "data_path"

@@ -9,6 +9,7 @@ from engine.aggregates.kept import KeptState, ObjectKind
 from engine.aggregates.values.actor import Actor
 from engine.aggregates.values.container.compose import PROJECT_LABEL, project_of
 from engine.aggregates.values.image.reference import parse
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.planning.actors import client_of, is_same_command, program_of, user_of
 
@@ -129,7 +130,7 @@ def _by_name(removals: Sequence[Removal], choice: Choice) -> Removal | None:
         meanings[PROJECT] = of_project
     chosen = next(iter(meanings.values()), None)
     if any(meaning != chosen for meaning in meanings.values()):
-        options = " or ".join(f"`--type {kind}`" for kind in sorted(meanings))
+        options = " or ".join(shell.message(t"`--type {kind}`") for kind in sorted(meanings))
         raise Rejected(Reason.INVALID, f"the name {choice.name} is ambiguous: add {options}")
     return chosen
 

@@ -24,6 +24,7 @@ from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Targe
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import overlap
 from engine.aggregates.volume import CreateVolume, RestoreVolume
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
 from engine.planning.container.create import checked_name
@@ -43,10 +44,6 @@ from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 
 _DECIDERS = {command: decider for decider in ALL_DECIDERS for command in decider.commands}
-OTHER_NAME = (
-    "--replace removes the conflicting object and keeps it for another undo, "
-    "and `docker undo {name} --as NAME` restores it under another name"
-)
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
@@ -261,7 +258,7 @@ def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int)
 def check_name_is_free(record: KeptState, owner: object | None) -> None:
     """Raise Rejected(CONFLICT) if a removed object cannot be restored because another (`owner`) has its name now."""
     if owner is not None:
-        hint = OTHER_NAME.format(name=record.removed.name)
+        hint = _how_to_resolve_conflict(record.removed.name)
         raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use; {hint}")
 
 
@@ -270,7 +267,9 @@ def _check_not_replaced(record: KeptState, created: ContainerCreated, views: Vie
     state = views.upgrades.get(project_of(created.config.labels))
     is_of_upgrade = state is not None and any(record.removed.key in upgrade.container_ids for upgrade in state.kept)
     if state is not None and is_of_upgrade and views.containers.named(created.name):
-        hint = f"`docker rollback {state.project}` takes an upgrade back; {OTHER_NAME.format(name=created.name)}"
+        hint = shell.message(
+            t"`docker rollback {state.project}` takes an upgrade back; {_how_to_resolve_conflict(created.name)}"
+        )
         raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use by its replacement; {hint}")
 
 
@@ -320,7 +319,7 @@ def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Com
         for name, target in image.tags.items():
             if successor_of_tag(name, target, views) is not None:
                 familiar = parse(name).familiar
-                hint = OTHER_NAME.format(name=familiar)
+                hint = _how_to_resolve_conflict(familiar)
                 raise Rejected(Reason.CONFLICT, f"the name {familiar} belongs to another image now; {hint}")
         for name, target in {**image.tags, **image.digests}.items():
             current = views.images.named(name)
@@ -465,3 +464,10 @@ def rehearse_starts(
                 rehearsal.execute(start)
             except Rejected as error:
                 raise Rejected(Reason.CONFLICT, f"{record.removed} could not run: {error.message}") from error
+
+
+def _how_to_resolve_conflict(name: str) -> str:
+    return shell.message(
+        t"--replace removes the conflicting object and keeps it for another undo, "
+        t"and `docker undo {name} --as NAME` restores it under another name"
+    )

@@ -5,12 +5,14 @@ A message fits a phone's screen: the result, the few facts that explain it, what
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from string.templatelib import Template
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from engine.aggregates.upgrade import Upgrade, UpgradeState
 from engine.aggregates.values.upgrade import Baseline, ExitCode, Failure, Member, Omission, Outcome
+from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.printable import abridged, printable
 
@@ -57,9 +59,9 @@ def listed(names: Iterable[str]) -> str:
     return abridged(sorted(set(names)), NAMES_MAX)
 
 
-def command_of(*, is_online: bool) -> str:
+def command_of(*, is_online: bool) -> Template:
     """Return the command for a piece of advice. Without `--online`, a failure would take customers' writes back."""
-    return "docker upgrade --online" if is_online else "docker upgrade"
+    return t"docker upgrade --online" if is_online else t"docker upgrade"
 
 
 def utc_minute(time_ns: int) -> str:
@@ -87,7 +89,7 @@ def exposed_by(project: str, state: UpgradeState, services: Collection[str]) -> 
 def about_other_projects(exposed: Collection[str]) -> Omission:
     """Return the counterpart of `exposed_by`, for the project that was upgraded."""
     text = f"A plain `docker compose up` in {listed(exposed)} would now deploy a version that was rolled back there"
-    advice = f"See `docker why {min(exposed)}`."
+    advice = shell.message(t"See `docker why {min(exposed)}`.")
     return Omission(key="exposed elsewhere", text=text, advice=advice, is_warning=False)
 
 
@@ -126,7 +128,7 @@ def without_containers(project: str, other_projects: Collection[str]) -> Outcome
     advice = "Start it with `docker compose up -d`."
     if other_projects:
         facts.append(f"This folder runs under another name: {listed(other_projects)}.")
-        advice = f"Repeat the command with `-p {min(other_projects)}`."
+        advice = shell.message(t"Repeat the command with `-p {min(other_projects)}`.")
     return Outcome(exit_code=ExitCode.INCOMPLETE, lines=tuple(map(_line, (*facts, f"To do: {advice}"))))
 
 
@@ -159,7 +161,7 @@ def dry_run(
     Webhooks send it (`is_news`) only if `new_digests` has a digest that the previous dry run did not report.
     """
     result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
-    advice = [f"Run `{command_of(is_online=is_online)}`."] if changes else []
+    advice = [shell.message(t"Run `{command_of(is_online=is_online)}`.")] if changes else []
     outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
     details = (*outcome.details, "This was a dry run. Nothing was pulled, built or changed.")
     is_news = not set(state.dry_run_outcome.reasons).issuperset(new_digests)
@@ -206,10 +208,10 @@ def breakage_of(project: str, upgrade: Upgrade, failure: Failure, reason: str, e
     `reason` is inserted into the message after "was not rolled back". For example, "because of `--no-rollback`" gives
     "The upgrade of shop has failed, and was not rolled back because of `--no-rollback`."
     """
-    with_data = " --with-data" if upgrade.saved_data and upgrade.snapshot_at and not upgrade.is_online else ""
+    with_data = ["--with-data"] if upgrade.saved_data and upgrade.snapshot_at and not upgrade.is_online else []
     return Failure(
         cause=f"The upgrade of {project} has failed, and was not rolled back {reason}. {failure.cause}",
-        remedy=f"Repair it, or go back with `docker rollback{with_data} {project}`.",
+        remedy=shell.message(t"Repair it, or go back with `docker rollback {with_data} {project}`."),
         container_ids=failure.container_ids,
         members=earlier.members if earlier else upgrade.checked_members,
         number=earlier.number if earlier and earlier.number else upgrade.number,
@@ -235,7 +237,7 @@ def old_version_broken(
     upgrade = state.numbered(state.rollback.number)
     remedy = "Repair it."
     if upgrade and upgrade.saved_data and not state.data_restored_at and not state.open:
-        remedy = f"If it needs its old data, run `docker rollback --with-data {state.project}`."
+        remedy = shell.message(t"If it needs its old data, run `docker rollback --with-data {state.project}`.")
     elif way_back := _way_back_for_data(state):
         remedy = f"If it needs its old data, {way_back}"
     breakage = Failure(
@@ -310,9 +312,9 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         risk = "; a second failure then takes that hour's writes back" if upgrade.saved_data else ""
         advice.append(f"If it only needs more time, run `docker upgrade --retry --timeout 1h`{risk}.")
     elif failure.is_interruption and rollback.held_versions:
-        advice.append(f"That was the second time in a row. Run `{command} --retry`.")
+        advice.append(shell.message(t"That was the second time in a row. Run `{command} --retry`."))
     elif not rollback.held_versions:
-        advice.append(f"Run `{command}` again, unless a timer does.")
+        advice.append(shell.message(t"Run `{command}` again, unless a timer does."))
     details.insert(0, f"The upgrade was: {described(upgrade.changes)}.")
     outcome = _outcome(
         project,
@@ -338,7 +340,7 @@ def _about_lost_writes(state: UpgradeState) -> Iterator[str]:
     saved = [name for name in rollback.restored_volumes if name not in rollback.new_volumes]
     if state.data_restored_at and saved and any(member.baseline is Baseline.WORKING for member in rollback.wanted):
         source = saved[0] if len(saved) == 1 else "VOLUME_OR_FOLDER"
-        command = f"docker volume create -o from={source}@{rollback.keep_as} copy"
+        command = shell.command(t"docker volume create -o from={source}@{rollback.keep_as} copy")
         yield f"To see those writes, run `{command}`, and mount `copy`."
 
 
@@ -348,9 +350,9 @@ def _way_back_for_data(state: UpgradeState) -> str:
     assert rollback is not None
     if upgrade is None or not upgrade.saved_data or rollback.restore or not rollback.may_have_written:
         return ""
-    return (
-        f"run `docker rollback --with-data --to {upgrade.number} {state.project}`. "
-        f"That restarts the project, and takes back all that was written since {_utc_second(upgrade.snapshot_at)} UTC."
+    return shell.message(
+        t"run `docker rollback --with-data --to {upgrade.number} {state.project}`. "
+        t"That restarts the project, and takes back all that was written since {_utc_second(upgrade.snapshot_at)} UTC."
     )
 
 
@@ -400,7 +402,10 @@ def _outcome(
         lines.append(f"An earlier error lasts. {breakage.cause}.")
         steps.insert(0, breakage.remedy)
         exit_code = ExitCode.BROKEN
-    lines += [f"To do: {' '.join(dict.fromkeys(steps)) or 'nothing.'}", f"More: docker why {project}"]
+    lines += [
+        f"To do: {' '.join(dict.fromkeys(steps)) or 'nothing.'}",
+        f"More: {shell.command(t'docker why {project}')}",
+    ]
     warnings = [omission.text for omission in omissions if omission.is_warning]
     return Outcome(
         exit_code=exit_code,

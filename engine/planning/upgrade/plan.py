@@ -30,6 +30,7 @@ from engine.aggregates.values.labels import SOURCE_LABEL, VERSION_LABEL
 from engine.aggregates.values.upgrade import Baseline, ExitCode, Omission, TagMove, Version
 from engine.aggregates.values.volume.folders import Data, is_within, overlap
 from engine.formats.project.inventory import Category, Inventory, Method
+from engine.lib import shell
 from engine.planning.container.status import is_stopped
 from engine.planning.project.inventory import data_of
 from engine.planning.project.mounts import ReplacedSource, unmatched_labels
@@ -333,9 +334,12 @@ class UpgradePlan:
         for name in sorted(stopped):
             if outdated := with_dependents([name], needs) & self.selected & self._own_changes.keys():
                 text = f"Not updated: {listed(outdated)}, because {name} is stopped"
-                advice = f"Start it with `docker compose start {name}` if you want the update."
+                advice = shell.message(t"Start it with `docker compose start {name:operand}` if you want the update.")
                 if any(switch.new for switch in self._switches(name)):  # A start would write to the former source.
-                    advice = f"Its mounts differ. If its data is at the new place, run `docker compose up -d {name}`."
+                    advice = shell.message(
+                        t"Its mounts differ. If its data is at the new place, run "
+                        t"`docker compose up -d {name:operand}`."
+                    )
                 yield self._by_choice(f"{STOPPED}{name}", text, advice)
 
     def _about_replaced(self) -> Iterator[Omission]:
@@ -343,13 +347,13 @@ class UpgradePlan:
         for service, path in sorted(self._request.outdated_files.items()):
             if service in self.selected and service not in self.changes:
                 text = f"Not updated: {service}, because Compose does not notice the new content of {path}"
-                command = f"docker compose up -d --no-deps --force-recreate {service}"
+                command = shell.command(t"docker compose up -d --no-deps --force-recreate {service:operand}")
                 advice = f"Run `{command}` with the project's options. No rollback takes that back."
                 yield refusal(f"outdated {service}", text, advice)
         for source, service, container in self._facts.replaced:
             if service in self.selected and service not in self.changes:
                 text = f"Not updated: {service}, because {source} was replaced, and {container} has the former one"
-                advice = f"Check it, and run `docker restart {container}`. No rollback takes that back."
+                advice = shell.message(t"Check it, and run `docker restart {container}`. No rollback takes that back.")
                 yield refusal(f"replaced {container} {source}", text, advice)
 
     def _about_outdated_networks(self) -> Iterator[Omission]:
@@ -371,7 +375,9 @@ class UpgradePlan:
         for name, differences in sorted(outdated.items()):
             keys = listed([f"`{key}`" for key in differences])
             text = f"Not updated: the network {name}, because Compose does not notice the change of its {keys}"
-            commands = f"`docker compose stop`, `docker network rm {name}` and `docker compose up -d --force-recreate`"
+            commands = shell.message(
+                t"`docker compose stop`, `docker network rm {name}` and `docker compose up -d --force-recreate`"
+            )
             advice = f"Run {commands}, with the project's options for Compose. No rollback takes that back."
             yield refusal(f"outdated network {name}", text, advice)
 
@@ -398,7 +404,9 @@ class UpgradePlan:
             broken = listed(
                 name for name, deployed in containers if self._baseline(deployed) in (*_UNWELL, Baseline.FAILED)
             )
-            advice = f"{broken} does not work. Repair it, or run `{self._command} --retry`." if broken else ""
+            advice = (
+                shell.message(t"{broken} does not work. Repair it, or run `{self._command} --retry`.") if broken else ""
+            )
             if self._request.online and not advice:  # A job of CI has failed, and somebody waits for its release.
                 advice = "Deploy another version, or repeat the command with `--retry`."
             elif not advice and any(map(self._is_edited_since_rollback, held)):
@@ -442,7 +450,9 @@ class UpgradePlan:
         for image in sorted(filter(self.images.set_aside, images)):
             image_id = short(self.images.set_aside(image).removeprefix("sha256:"))
             text = f"{subject} an earlier run has set the new image of {image} aside"
-            advice = f"Deploy it with `{self._command} --retry`, or remove it with `docker rmi {image_id}`."
+            advice = shell.message(
+                t"Deploy it with `{self._command} --retry`, or remove it with `docker rmi {image_id}`."
+            )
             yield refusal(f"aside {image}", text, advice)
 
     def _about_switches(self, name: str, subject: str) -> Iterator[Omission]:
@@ -453,13 +463,15 @@ class UpgradePlan:
             is_mounted = any(mount.service == name and mount.is_writable for mount in entry.mounts)
             if entry.category is Category.PARTIAL_FILE and entry.obstacle is not None and is_mounted:
                 text = f"{subject} a new container would lack a part of the data in {entry.name}"
-                advice = f"{entry.obstacle.problem}. To do without that part, run `{self._command} --retry {name}`."
+                advice = shell.message(
+                    t"{entry.obstacle.problem}. To do without that part, run `{self._command} --retry {name:operand}`."
+                )
                 yield refusal(f"partial {entry.source}", text, advice)
         for switch in self._switches(name):
             if danger := danger_of(switch, self._facts.empty):
-                advice = (
-                    "Check the Compose file, and variables such as HOME. "
-                    f"To start {name} without those files, run `{self._command} --retry {name}`."
+                advice = shell.message(
+                    t"Check the Compose file, and variables such as HOME. "
+                    t"To start {name} without those files, run `{self._command} --retry {name:operand}`."
                 )
                 yield refusal(f"switch {name} {switch.path}", f"{subject} {danger}", advice)
 
@@ -484,7 +496,7 @@ class UpgradePlan:
             if name and (guest.alive or project) and project != self._state.project:
                 text = f"{subject} {guest.name} uses the network of {name}, and is not in this project"
                 again = "with `docker compose up -d --force-recreate` in its project" if project else "by hand"
-                advice = f"Run `{self._command} --retry`, and then create {guest.name} anew, {again}."
+                advice = shell.message(t"Run `{self._command} --retry`, and then create {guest.name} anew, {again}.")
                 yield refusal(f"network guest {guest.name}", text, advice)
 
     def _pull_error(self, name: str) -> str:
@@ -569,7 +581,9 @@ class UpgradePlan:
             is_paused = container.status is Status.PAUSED and container.container_id not in paused_by_snapshots
             if name in self.services and is_paused:
                 yield refusal(
-                    f"paused {name}", f"{container.name} is paused", f"Run `docker unpause {container.name}`."
+                    f"paused {name}",
+                    f"{container.name} is paused",
+                    shell.message(t"Run `docker unpause {container.name}`."),
                 )
             is_staying = name not in self.services and container not in self.orphans
             if self.replaces_network and is_staying and (network := self._changed_network(container)):
@@ -586,7 +600,9 @@ class UpgradePlan:
             written = self._mounted_by([name], writable=True)
             if data := next((data for data in written if any(overlap(data, other) for other in shared)), None):
                 text = f"{name} is no longer in the Compose file, and a new service would share {data.name} with it"
-                yield refusal(f"orphan {name}", text, f"Remove {name} with `{self._command} --remove-orphans`.")
+                yield refusal(
+                    f"orphan {name}", text, shell.message(t"Remove {name} with `{self._command} --remove-orphans`.")
+                )
         for container in self._views.containers:
             labels = container.config.labels
             is_running = (

@@ -13,6 +13,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.values.image.target import StoredIndex, StoredManifest, Target
+from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
 from engine.projections.images import Images, Resolved
 from engine.reactors.image.content.holds import Hold
@@ -106,9 +107,11 @@ class Selector:
             name = parse(text).familiar
             raise Rejected(
                 Reason.CONFLICT,
-                f"cannot save {name}: its image for {image.platform} is stored with other blobs than its index "
-                f"names; pull it again with `docker pull --platform {image.platform} {name}`. If that index consists "
-                "of other indexes, save one platform at a time, with --platform",
+                shell.message(
+                    t"cannot save {name}: its image for {image.platform} is stored with other blobs than its index "
+                    t"names; pull it again with `docker pull --platform {image.platform} {name}`. If that index "
+                    t"consists of other indexes, save one platform at a time, with --platform"
+                ),
             )
         return selection
 

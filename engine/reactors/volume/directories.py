@@ -14,6 +14,7 @@ from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.volume import ReportVolumePrepared, VolumeState, VolumeStatus
 from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, ErrorKind
 from engine.planning.snapshot import has_own_files
@@ -95,6 +96,7 @@ def _condition(name: VolumeName) -> Condition:
         kind="volume",
         subject=name,
         cause=f"the files of volume {name} are missing: the data root has no volumes/{name}/_data",
-        remedy="Rename a complete copy to that path, or go on with an empty volume: "
-        f"`ishmaeld doctor --repair {name}`.",
+        remedy=shell.message(
+            t"Rename a complete copy to that path, or go on with an empty volume: `ishmaeld doctor --repair {name}`."
+        ),
     )

@@ -17,6 +17,7 @@ from engine.aggregates.swarm import config, network, node, secret, service
 from engine.aggregates.swarm.membership import SELF, ReportSwarmChange
 from engine.aggregates.swarm.node import NodeState
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.printable import printable
 from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog
@@ -94,9 +95,9 @@ class SwarmEventForwarder:
         errors = (task.seen.error for task in self._views.tasks.of(recorded.key) if task.id in event.failure)
         error = next(filter(None, errors), "")
         cause = f"A new task has failed: {printable(error)}." if error else "A new task has ended too early."
-        return (
-            f"The update of service {name} has failed, and is being rolled back.\n{cause}\n"
-            f"`docker service ps --no-trunc {name}` shows what runs now."
+        return shell.message(
+            t"The update of service {name} has failed, and is being rolled back.\n{cause}\n"
+            t"`docker service ps --no-trunc {name}` shows what runs now."
         )
 
     def _changes(self, events: Sequence[Recorded], reports: Mapping[int, str]) -> list[ReportSwarmChange]:

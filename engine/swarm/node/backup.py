@@ -16,6 +16,7 @@ from engine.aggregates.swarm_catalog import SWARM_DECIDERS
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.eventlog.cluster_keys import KeyFile, KeysLockedError, ValueCipher
 from engine.eventlog.salvage import salvage
+from engine.lib import shell
 from engine.lib.entropy import Entropy
 from engine.lib.errors import Reason, Rejected
 from engine.lib.file_patterns import matching
@@ -79,8 +80,10 @@ class SwarmBackup:
         for node in other_nodes:
             if node.manager_address == addresses.advertise:
                 yield (
-                    f"This address was that of {node.name}, whose labels do not apply to this node."
-                    f" Remove its entry with `docker node rm {node.id}` when it is down."
+                    shell.message(
+                        t"This address was that of {node.name}, whose labels do not apply to this node."
+                        t" Remove its entry with `docker node rm {node.id}` when it is down."
+                    )
                 )
         workers = sorted(node.name for node in elsewhere if not node.peer)
         if workers and all(node.manager_address != addresses.advertise for node in managers):

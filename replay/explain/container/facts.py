@@ -3,7 +3,6 @@
 The verdict is written in state_sentences.py and exit_sentences.py.
 """
 
-import shlex
 from collections.abc import Iterator
 from functools import partial
 from itertools import groupby
@@ -14,6 +13,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.system.conditions import HOST, ConditionCleared, ConditionRaised
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.egress import Action, egress_policy, learned_list, summary
+from engine.lib import shell
 from engine.lib.printable import printable
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
@@ -97,7 +97,7 @@ def _instead_of_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
     """Yield what a copy of the log has about the program."""
     yield "last output", "its output is not in this copy"
     config = history.state.config
-    command = shlex.join((*(config.entrypoint or ()), *(config.cmd or ())))
+    command = shell.command(t"{[*(config.entrypoint or ()), *(config.cmd or ())]}")
     if command:
         yield "command", command if len(command) <= COMMAND_LENGTH_MAX else f"{command[: COMMAND_LENGTH_MAX - 1]}…"
 
@@ -173,4 +173,4 @@ def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTim
     if len(names) > 1:
         yield "name", f"{names[-1]}, before that {', '.join(reversed(names[:-1]))}"
     yield "container", f"{short(state.container_id)}, image {image or short(state.image_id)}"
-    yield "more", f"replay why --all {state.name or short(state.container_id)}"
+    yield "more", shell.command(t"replay why --all {state.name or short(state.container_id)}")

@@ -4,7 +4,6 @@ import enum
 import hashlib
 import json
 import os
-import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from engine.cli.plugins.backup.index import Deployment, Index, saved_links, save
 from engine.cli.plugins.backup.paths import innermost, is_within, moved
 from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Category, Entry, Kind, Method
+from engine.lib import shell
 
 
 class Choices(NamedTuple):
@@ -192,8 +192,10 @@ def _check_places(places: Sequence[Place], choices: Choices, real_path: Callable
         is_written = place.entry.kind is not Kind.VOLUME and choices.folders.get(place.entry.source) != ""
         if is_written and (target := real_path(place.destination)) != place.destination:
             problem = f"{place.destination} leads to {target}, through a link that a container could have made"
-            option = shlex.quote(f"{place.entry.source}={target}")
-            raise CommandError(f"{problem}. Remove that link. If you have made it yourself, use `--folder {option}`.")
+            option = t"--folder {place.entry.source}={target}"
+            raise CommandError(
+                shell.message(t"{problem}. Remove that link. If you have made it yourself, use `{option}`.")
+            )
     if len({place.destination for place in places}) < len(places):
         raise CommandError("Two parts of the backup would go to the same place.")
 
@@ -291,15 +293,17 @@ def describe_plan(plan: RestorePlan, suppliers: Mapping[str, str]) -> Iterator[s
 
 
 def _refusal(place: Place, present: Found) -> str:
-    option = f"--folder {shlex.quote(place.entry.source)}="
+    option = t"--folder {place.entry.source}="
     name = place.destination
     problem = "exists, and may differ from the backup" if place.entry.kind is Kind.FILE else "is not empty"
     if present is Found.PARTIAL:
         problem = "has files, but lacks some that the backup has"
     if place.entry.kind is Kind.VOLUME:
         problem = problem if present is Found.PARTIAL else "exists"
-        return f"The volume {name} {problem}. Remove it with `docker volume rm {name}`, or keep it with `{option}`."
-    return f"{name} {problem}. Move it away, or keep it as it is with `{option}`."
+        return shell.message(
+            t"The volume {name} {problem}. Remove it with `docker volume rm {name}`, or keep it with `{option}`."
+        )
+    return shell.message(t"{name} {problem}. Move it away, or keep it as it is with `{option}`.")
 
 
 def _saved_real_path(index: Index, path: str) -> str:

@@ -19,6 +19,7 @@ from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose
 from engine.cli.plugins.projects import COMPOSE, absolute, first_containers, projects_in_folder, service_containers
 from engine.formats.project.inventory import Category, Inventory
+from engine.lib import shell
 from engine.lib.files import has_entry, is_directory, is_file
 
 _NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
@@ -74,7 +75,9 @@ def project_name(client: Client, arguments: Namespace) -> str:
     name: str = Compose(client, arguments).model()["name"]
     deployed = projects_in_folder(client, arguments)
     if deployed and not service_containers(client, name):
-        raise CommandError(f"The project in this folder has the name {deployed[0]}: add `-p {deployed[0]}`.")
+        raise CommandError(
+            shell.message(t"The project in this folder has the name {deployed[0]}: add `-p {deployed[0]}`.")
+        )
     return name
 
 

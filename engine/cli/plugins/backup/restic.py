@@ -23,6 +23,7 @@ from typing import IO, Any, NamedTuple
 from engine.cli.plugins.backup.namespace import MountNamespace, interrupt_with_parent
 from engine.cli.plugins.client import CommandError
 from engine.cli.plugins.output import follow_progress
+from engine.lib import shell
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
 
@@ -204,7 +205,7 @@ class Restic:
                         pass
             except CommandError:
                 if new_ids:
-                    command = f"restic forget {' '.join(snapshot_id[:8] for snapshot_id in new_ids)}"
+                    command = shell.command(t"restic forget {[snapshot_id[:8] for snapshot_id in new_ids]}")
                     problem = "restic has stored a snapshot that lacks files, and cannot remove it"
                     raise CommandError(f"{problem}: run `{command}`.") from error
             raise

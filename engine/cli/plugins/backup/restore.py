@@ -6,7 +6,6 @@ containers until the last step, and records what was written, so that the same c
 
 import json
 import os
-import shlex
 import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -30,6 +29,7 @@ from engine.cli.plugins.credentials import config_folder
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.projects import COMPOSE, containers_with
 from engine.formats.project.inventory import Category, Kind
+from engine.lib import shell
 from engine.lib.files import has_entry, is_directory, is_file, is_link
 
 INDEX_BYTES_MAX = 64 << 20
@@ -140,7 +140,7 @@ class Restore:
         found |= {place.destination: self._examine(place, others, claimed) for place in layout.places}
         plan = plan_restore(layout, self._choices, found)
         if claimed is None and self._containers():
-            remedy = f"Remove it first, with `docker compose -p {self._project} down`"
+            remedy = shell.message(t"Remove it first, with `docker compose -p {self._project} down`")
             return plan._replace(refusals=[f"The project {self._project} exists. {remedy}.", *plan.refusals])
         return plan
 
@@ -412,9 +412,10 @@ class Restore:
             problems += (_advice_for_taken(image, name) for image, name, _ in self._taken_names() if name in used)
         except (CommandError, OSError, ValueError) as error:  # A container may have put a zero byte into a path.
             problems = [f"The mounts could not be compared with the restored data. {error} A variable may be missing."]
-        settings = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
-        compose = shlex.join(["docker", "compose", *deployment.options(self._project if needs_name else "")])
-        command = f"cd {shlex.quote(deployment.folder)} && {settings}{compose} up -d --pull never --no-build"
+        settings = shell.joined(" ", (t"{name}={value}" for name, value in variables.items()))
+        options = list(deployment.options(self._project if needs_name else ""))
+        up = t"docker compose {options} up -d --pull never --no-build"
+        command = shell.command(t"cd {deployment.folder:path} && {settings} {up}")
         return Start(command, problems, other_home), model
 
     def _broken_links(self) -> Iterator[str]:
@@ -453,18 +454,19 @@ def _about_image_name(client: Client, name: str, image_id: str) -> str:
     rows = client.json("GET", "/containers/json", {"all": True})
     users = sorted(row["Names"][0].removeprefix("/") for row in rows if row["ImageID"] == image_id)
     if not users:
-        return f"{problem} Free it with `docker rmi --force {name}`."
+        return shell.message(t"{problem} Free it with `docker rmi --force {name}`.")
     aside = f"before-restore:{image_id.removeprefix('sha256:')[:12]}"
-    return (
-        f"{problem} Free it with `docker tag {name} {aside} && docker rmi {name}`. When this project has started, "
-        f"give it back with `docker tag {aside} {name}`, or Compose gives {', '.join(users)} the backup's image."
+    return shell.message(
+        t"{problem} Free it with `docker tag {name} {aside} && docker rmi {name}`. When this project has started, "
+        t"give it back with `docker tag {aside} {name}`, or Compose gives {', '.join(users)} the backup's image."
     )
 
 
 def _advice_for_missing(image: Image) -> str:
-    tags = (f"docker tag {image.digest} {name}" for name in image.names if "@" not in name)
+    tags = (t"docker tag {image.digest} {name}" for name in image.names if "@" not in name)
+    pull = shell.command(shell.joined(" && ", [t"docker pull {image.digest}", *tags]))
     return (
         f"The image {', '.join(image.names) or image.digest} cannot be pulled. If its registry needs an account, use "
-        f"`docker login` and then `{' && '.join([f'docker pull {image.digest}', *tags])}`. Otherwise load a copy of "
+        f"`docker login` and then `{pull}`. Otherwise load a copy of "
         "it, or pull another image and name that in the Compose file."
     )

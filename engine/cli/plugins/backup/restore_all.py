@@ -18,6 +18,7 @@ from engine.cli.plugins.backup.restore import FoundBackup, Restore, confirm, rea
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.output import print_warnings, say
 from engine.cli.plugins.plugin import FAILED
+from engine.lib import shell
 
 
 class Selection(NamedTuple):
@@ -103,7 +104,7 @@ class HostRestore:
             say(f"The engine's configuration is restored to {beside}.")
         for backup in selection.removed:
             when = f"Its last backup is of {backup.time.astimezone():%Y-%m-%d}"
-            command = f"docker backup restore --host {backup.host} {backup.project}"
+            command = shell.command(t"docker backup restore --host {backup.host} {backup.project}")
             say(f"{backup.project} is left out, because it no longer had containers. {when}: `{command}`.")
         self._print_failures("cannot be restored")
         confirm(is_confirmed=is_confirmed)

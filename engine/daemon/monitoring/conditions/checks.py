@@ -22,6 +22,7 @@ from engine.drivers.interfaces.plugins import PluginReader
 from engine.drivers.interfaces.runtime import Runtime
 from engine.drivers.interfaces.volume import HostPaths
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.printable import abridged
 from engine.projections.views import Views
 
@@ -73,7 +74,7 @@ def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
 def migration(store: StateStore) -> Iterator[Condition]:
     state = store.docker_import
     if state.unfinished:
-        cause = f"`ishmaeld {state.unfinished}` has not finished, so containers may be down"
+        cause = shell.message(t"`ishmaeld {state.unfinished}` has not finished, so containers may be down")
         cause += f"; not imported yet: {listed(state.reserved)}" if state.reserved else ""
         remedy = "Unless it still runs, run it again"
         remedy += ", or give up with `ishmaeld migrate-back`." if state.unfinished == "migrate" else "."
@@ -143,8 +144,10 @@ def certificates(store: StateStore, validities: Callable[[], Mapping[str, tuple[
                 subject=path,
                 severity=Severity.ERROR if has_expired else Severity.WARNING,
                 cause=f"the certificate {path} " + ("has expired" if has_expired else f"expires in {hours_left} hours"),
-                remedy="Replace the file, and reload the engine with "
-                f"`{systemd_command('systemctl')} reload ishmael` or SIGHUP.",
+                remedy=shell.message(
+                    t"Replace the file, and reload the engine with "
+                    t"`{systemd_command('systemctl')} reload ishmael` or SIGHUP."
+                ),
             )
 
 
@@ -243,8 +246,10 @@ def lost_binds(views: Views) -> Iterator[Condition]:
                 kind="bind",
                 subject=state.name,
                 cause=f"the container {state.name} waits for {state.lost_bind}, which lacks its former files",
-                remedy="Mount its disk or put it back, and the container starts by itself. To go on without those "
-                f"files, make sure that the path exists, and run `docker start {state.name}`.",
+                remedy=shell.message(
+                    t"Mount its disk or put it back, and the container starts by itself. To go on without those "
+                    t"files, make sure that the path exists, and run `docker start {state.name}`."
+                ),
             )
 
 

@@ -9,6 +9,7 @@ from engine.aggregates.timer import UPGRADES
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.container.compose import project_of
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.duration import human_duration
 from engine.operations.upgrade.observer import ProjectObserver
@@ -25,7 +26,7 @@ def upgrades(views: Views) -> Iterator[Condition]:
     The warning is not reported for a project without containers.
     """
     for state in views.upgrades:
-        more = f"`docker why {state.project}` has the details."
+        more = shell.message(t"`docker why {state.project}` has the details.")
         if state.breakage is not None:
             remedy = f"{state.breakage.remedy} {more}"
             yield Condition(kind="upgrade", subject=state.project, cause=state.breakage.cause, remedy=remedy)
@@ -64,14 +65,14 @@ def backups(store: StateStore) -> Iterator[Condition]:
         remedy = "The next `docker backup` that succeeds ends this warning."
         is_deployed = bool(store.views.containers.of_scope(f"project/{project}"))
         if not is_deployed:
-            remedy += f" If the project is gone, run `docker backup reset {project}`."
+            remedy += shell.message(t" If the project is gone, run `docker backup reset {project}`.")
         if state.undecided and is_deployed and not state.failure:
             causes.append(f"the last backup of {project} lacks {'; and '.join(state.undecided)}")
             remedy = "The next `docker backup` after that ends this warning."
         if state.is_overdue(now_ns) and is_deployed:
             age = human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
             causes.insert(0, f"no backup of {project} has succeeded for {age}")
-            remedy = f"Check its timer. {remedy} If none is wanted, run `docker backup reset {project}`."
+            remedy = shell.message(t"Check its timer. {remedy} If none is wanted, run `docker backup reset {project}`.")
         if causes:
             cause = "; ".join(causes)
             yield Condition(kind="backup", subject=project, severity=Severity.WARNING, cause=cause, remedy=remedy)
@@ -108,7 +109,7 @@ def failing_containers(store: StateStore, observer: ProjectObserver) -> Iterator
                 subject=state.name,
                 severity=Severity.WARNING,
                 cause=f"the container {state.name} keeps failing: it {record.trouble}",
-                remedy=f"See `docker why {state.name}`.",
+                remedy=shell.message(t"See `docker why {state.name}`."),
             )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from engine.aggregates.swarm.service import ServiceState, UpdateState
 from engine.aggregates.values.condition import Condition, Severity
+from engine.lib import shell
 from engine.planning.swarm.replicas import find_vacancies
 from engine.projections.swarm.views import SwarmViews
 from engine.swarm.reactor import SwarmReactor
@@ -48,7 +49,9 @@ class ServiceCheck:
                 subject=service.name,
                 severity=Severity.WARNING if filled else Severity.ERROR,
                 cause=f"service {service.name} has {filled} of {filled + len(empty)} replicas",
-                remedy=f"`docker service ps --no-trunc {service.name}` and `docker why {service.name}` show why.",
+                remedy=shell.message(
+                    t"`docker service ps --no-trunc {service.name}` and `docker why {service.name}` show why."
+                ),
             )
 
 
@@ -59,5 +62,7 @@ def _paused_update(service: ServiceState) -> Iterator[Condition]:
             subject=service.name,
             severity=Severity.WARNING,
             cause=f"service {service.name}: {service.update.message}",
-            remedy=f"Fix the cause and update the service again, or run `docker service rollback {service.name}`.",
+            remedy=shell.message(
+                t"Fix the cause and update the service again, or run `docker service rollback {service.name}`."
+            ),
         )

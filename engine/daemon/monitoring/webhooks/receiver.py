@@ -12,6 +12,7 @@ from engine.aggregates.values.condition import Condition, Severity
 from engine.config.daemon import Webhook
 from engine.daemon.monitoring.posting import Answer, check_status, exchange
 from engine.daemon.monitoring.webhooks.formats import Text, request_for
+from engine.lib import shell
 from engine.lib.concurrency.backoff import STUCK_AFTER_S
 from engine.lib.errors import DriverError
 from engine.lib.printable import printable
@@ -38,7 +39,7 @@ class Receiver:
 
     def conditions(self) -> Iterator[Condition]:
         if self._problem:
-            remedy = f"Check its settings with `ishmaeld test-webhook {self.hook.name}`."
+            remedy = shell.message(t"Check its settings with `ishmaeld test-webhook {self.hook.name}`.")
             yield Condition(
                 kind=KIND, subject=self.hook.name, severity=Severity.WARNING, cause=self._problem, remedy=remedy
             )

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.drivers.interfaces.drift import Ledger
+from engine.lib import shell
 from engine.lib.errors import DriverError
 
 
@@ -21,4 +22,4 @@ class LinuxTrashInspector:
         ]
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
-        raise DriverError("mend", f"if the files may go, run `chattr -R -ia {difference.subject}`")
+        raise DriverError("mend", shell.message(t"if the files may go, run `chattr -R -ia {difference.subject}`"))

@@ -22,6 +22,7 @@ from engine.drivers.linux.host import cgroups
 from engine.drivers.linux.host.user_namespaces import SUBORDINATE_SIZE, subordinate
 from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.server import container_cgroups
+from engine.lib import shell
 
 _NAMESPACES = kernel.CLONE_NEWUSER | kernel.CLONE_NEWNS
 _MAP_IDS_SCRIPT = 'read -r pid && newuidmap "$pid" $0 && newgidmap "$pid" $1'
@@ -147,8 +148,10 @@ def _mapping(kind: str, own_id: int) -> str:
     ranges = _without(own_id, subordinate(Path(f"/etc/sub{kind}"), user.pw_name, str(user.pw_uid)))
     if sum(size for _, size in ranges) < SUBORDINATE_SIZE:
         raise ConfigError(
-            f"/etc/sub{kind} must give {user.pw_name} at least {SUBORDINATE_SIZE} ids: add an unused range with "
-            f"`usermod --add-sub{kind}s FIRST-LAST {user.pw_name}`"
+            shell.message(
+                t"/etc/sub{kind} must give {user.pw_name} at least {SUBORDINATE_SIZE} ids: add an unused range with "
+                t"`usermod --add-sub{kind}s FIRST-LAST {user.pw_name}`"
+            )
         )
     if not shutil.which(f"new{kind}map"):
         raise ConfigError(f"new{kind}map is missing: install the package uidmap or shadow-utils")

@@ -17,6 +17,7 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.workers import Workers
+from engine.lib import shell
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import has_entry, is_directory, is_link, sync_path
@@ -68,7 +69,7 @@ class LinuxKeptFiles:
             if not can_rename(os.path.dirname(folder), self._volumes):
                 place = self._layout.reachable(DataFolder.KEPT, self._volumes)
                 problem = f"{folder} is no longer on the file system of the volumes"
-                message = f"{problem}: run `mkdir -p {place} && mv {folder} {place}/`, and try again"
+                message = shell.message(t"{problem}: run `mkdir -p {place} && mv {folder} {place}/`, and try again")
                 raise DriverError("restore volume", message, kind=ErrorKind.CONFLICT)
 
     async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:

@@ -19,6 +19,7 @@ from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, RootFilesystems
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
+from engine.lib import shell
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.planning.container.lost_binds import awaited_binds, check_bind
@@ -197,12 +198,15 @@ class ContainerStorage:
         writable = sources_of(state, self._store.views, writable=True)
         folders = [data.name for data in writable if isinstance(data, Folder)]
         if folders and (use := await self._paths.used_by_docker(service, folders)):
-            docker = "docker -H unix:///run/docker.sock"
+            docker = t"docker -H unix:///run/docker.sock"
             raise Rejected(
                 Reason.CONFLICT,
-                f"container {state.name} is not started: Docker runs {use.container}, of the same service, on "
-                f"{use.folder}, and two of them would damage the data. Give this one a folder of its own, or turn "
-                f"Docker's off with `{docker} update --restart no {use.container}` and `{docker} stop {use.container}`",
+                shell.message(
+                    t"container {state.name} is not started: Docker runs {use.container}, of the same service, on "
+                    t"{use.folder}, and two of them would damage the data. Give this one a folder of its own, or turn "
+                    t"Docker's off with `{docker} update --restart no {use.container}` and "
+                    t"`{docker} stop {use.container}`"
+                ),
             )
 
     async def unpack_image(self, chain: Sequence[ChainID]) -> None:

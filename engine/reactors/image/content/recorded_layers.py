@@ -12,6 +12,7 @@ from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import DiffID, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.storage import LayerStore, StoredLayer, VerifiedLayer
+from engine.lib import shell
 from engine.lib.errors import DriverError, ErrorKind
 from engine.projections.images import Images
 from engine.reactors.image.content.holds import Hold
@@ -63,12 +64,14 @@ class RecordedLayers:
         if content is None:
             children_first = sorted(self._images, key=lambda image: image.added_at, reverse=True)
             users = (image for image in children_first if layer.blob.digest in self._images.blobs_of(image))
-            affected = " ".join(short(image.image_id) for image in users)
+            affected = [short(image.image_id) for image in users]
             raise DriverError(
                 "verify layer",
-                f"the stored blob {layer.blob.digest} does not contain layer {layer.diff_id}: it is damaged, or came "
-                f"from a forged image. Remove the images that have it with `docker rmi --force {affected}`, and then "
-                "pull or build them again from sources that you trust",
+                shell.message(
+                    t"the stored blob {layer.blob.digest} does not contain layer {layer.diff_id}: it is damaged, or "
+                    t"came from a forged image. Remove the images that have it with `docker rmi --force {affected}`, "
+                    t"and then pull or build them again from sources that you trust"
+                ),
             )
         return StoredLayer(chain_id=layer.chain_id, diff_id=layer.diff_id, size=layer.size, content=content)
 

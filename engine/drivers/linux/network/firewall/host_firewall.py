@@ -15,6 +15,7 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.drivers.linux.network.firewall import firewalld, foreign_chains, iptables
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK, TABLE, USER_CHAIN, BridgeRules
+from engine.lib import shell
 from engine.lib.errors import DriverError
 
 logger = logging.getLogger("ishmael.firewall")
@@ -158,7 +159,7 @@ def _closed(chain: str) -> Difference:
     matches = (f"iifgroup {BRIDGE_GROUP}", f"oifgroup {BRIDGE_GROUP}", f"iifname {MESH_LINK}", f"oifname {MESH_LINK}")
     rules = "; ".join(f"insert rule {chain} {match} accept" for match in matches)
     message = "it drops the packets of containers"
-    remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
+    remedy = f"To leave them to the engine's rules, run: {shell.command(t'nft {rules}')}"
     return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, details=message, remedy=remedy)
 
 

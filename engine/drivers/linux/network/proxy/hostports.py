@@ -18,6 +18,7 @@ from collections.abc import Sequence
 
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import PortInUseError
+from engine.lib import shell
 from engine.lib.errors import DriverError
 from engine.lib.sockets.local_addresses import allow_absent_address, report_destinations
 
@@ -117,6 +118,6 @@ def _bind_failed(port: PublishedPort, container_address: str, error: OSError) ->
     if number == errno.EADDRINUSE:
         return PortInUseError(port, message)
     if number == errno.EACCES and port.host_port < 1024:
-        sysctl = f"sysctl net.ipv4.ip_unprivileged_port_start={port.host_port}"
-        message += f": this port is for root; publish one from 1024 on, or allow it with `sudo {sysctl}`"
+        sysctl = t"sysctl net.ipv4.ip_unprivileged_port_start={port.host_port}"
+        message += shell.message(t": this port is for root; publish one from 1024 on, or allow it with `sudo {sysctl}`")
     return DriverError("join", message, errno=number)
