@@ -131,6 +131,7 @@ nav:
       - reference/swarm-practice.md
       - reference/orchestrators.md
       - reference/api-extensions.md
+      - reference/limits.md
       - reference/differences.md
       - reference/supported.md
       - reference/known-issues.md

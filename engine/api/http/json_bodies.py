@@ -5,12 +5,14 @@ does only the second. Therefore a body is first decoded to plain values, then ma
 Struct, and converted. Error messages are moby's (daemon/server/httputils/httputils.go ReadJSON).
 """
 
+from functools import partial
 from itertools import islice, repeat
 from typing import Any
 
 import msgspec
 import trio
 
+from engine.aggregates.values.sizes import TEXTS_BYTES_MAX, check_texts
 from engine.api.http.ignored_fields import unknown_fields
 from engine.api.http.request import EngineRequest
 from engine.lib.errors import Reason, Rejected
@@ -26,6 +28,8 @@ ENTRIES_MAX = 16_384
 """The most entries of one array or object. Rules work on each entry on the event loop."""
 _UNLIMITED_FIELDS = frozenset({"args", "cmd", "command", "entrypoint", "exposedports", "portbindings", "ports"})
 """Arguments, and ranges of ports, which clients count out. Only the size of the body limits them."""
+_LARGE_FIELDS = _UNLIMITED_FIELDS | {"binds", "env"}
+"""The fields whose texts may have more than 1 MiB together, since a program or the number of mounts can need that."""
 EOF = "got EOF while reading request body"
 """The message for a missing body. dockerd has another one when a container is created."""
 TOO_DEEP = "invalid JSON: exceeded max depth"
@@ -36,7 +40,13 @@ _decoding = trio.CapacityLimiter(1)
 
 
 async def decode_body[T](
-    request: EngineRequest, body_type: type[T], *, required: bool = True, eof: str = EOF, peek: bool = False
+    request: EngineRequest,
+    body_type: type[T],
+    *,
+    required: bool = True,
+    eof: str = EOF,
+    peek: bool = False,
+    existing: bool = False,
 ) -> T:
     """Decode a request's JSON body.
 
@@ -46,6 +56,7 @@ async def decode_body[T](
         required: If False, a missing body means `body_type()`.
         eof: The error message for a missing body.
         peek: Leave the body, and the report of ignored fields, for the route.
+        existing: The body describes an object that already exists in Docker, so its settings may have any size.
 
     Raises:
         Rejected: The content type is not JSON, or the body is missing, malformed or of the wrong type.
@@ -61,12 +72,13 @@ async def decode_body[T](
             raise Rejected(Reason.INVALID, f"invalid JSON: {eof}")
         return body_type()
     check_content_type(content_type)  # with HTTP/2, no header announces a body
-    if len(body) > _INLINE_BYTES_MAX:
-        return await trio.to_thread.run_sync(decode_json, body, body_type, ignored_fields, limiter=_decoding)
-    return decode_json(body, body_type, ignored_fields)
+    decode = partial(decode_json, body, body_type, ignored_fields, existing=existing)
+    return await trio.to_thread.run_sync(decode, limiter=_decoding) if len(body) > _INLINE_BYTES_MAX else decode()
 
 
-def decode_json[T](body: bytes, body_type: type[T], ignored_fields: list[str] | None = None) -> T:
+def decode_json[T](
+    body: bytes, body_type: type[T], ignored_fields: list[str] | None = None, *, existing: bool = False
+) -> T:
     """Decode one document, and add its unknown fields to a list. Raises Rejected(INVALID) `invalid JSON: ...`."""
     try:
         # Go replaces invalid UTF-8 and lone surrogates by U+FFFD.
@@ -78,8 +90,10 @@ def decode_json[T](body: bytes, body_type: type[T], ignored_fields: list[str] | 
             raise Rejected(Reason.INVALID, "unexpected content after JSON") from error
         raise Rejected(Reason.INVALID, f"invalid JSON: {_as_go_error(str(error), body)}") from error
     _check_bounds(document, DEPTH_MAX)
+    if len(body) > TEXTS_BYTES_MAX and not existing:
+        _check_sizes(document)
     if b"\\u0000" in body:
-        _check_texts(document)
+        _check_zero_bytes(document)
     if ignored_fields is not None:
         ignored_fields += islice(unknown_fields(document, body_type), ENTRIES_MAX)
     try:
@@ -112,7 +126,19 @@ def _check_bounds(value: Any, depth: int, field: str = "") -> None:
         _check_bounds(inner, depth - 1, name)
 
 
-def _check_texts(value: Any) -> None:
+def _check_sizes(value: Any, field: str = "") -> None:
+    """Refuse a list or a map of texts, such as `Labels` or `ExtraHosts`, that is too large to keep in memory."""
+    if not isinstance(value, dict | list):
+        return
+    entries = list(value.items() if isinstance(value, dict) else zip(repeat(field), value))
+    if field and field.lower() not in _LARGE_FIELDS and all(isinstance(inner, str | None) for _, inner in entries):
+        keys = value if isinstance(value, dict) else ()
+        check_texts(f"the field {field[:64]} is", [*keys, *(inner or "" for _, inner in entries)])
+    for name, inner in entries:
+        _check_sizes(inner, name)
+
+
+def _check_zero_bytes(value: Any) -> None:
     """Refuse zero bytes: in a path, name, argument or variable, the kernel would ignore everything after one."""
     if isinstance(value, str) and "\0" in value:
         raise Rejected(Reason.INVALID, "invalid JSON: a string contains a zero byte: invalid argument")
@@ -120,7 +146,7 @@ def _check_texts(value: Any) -> None:
         value = [*value.keys(), *value.values()]
     if isinstance(value, list):
         for inner in value:
-            _check_texts(inner)
+            _check_zero_bytes(inner)
 
 
 def check_content_type(content_type: str) -> None:

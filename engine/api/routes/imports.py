@@ -86,7 +86,7 @@ def blueprint(
 
     @routes.post("/imports/volume")
     async def volume() -> Response:
-        body = await decode_body(request, _VolumeBody)
+        body = await decode_body(request, _VolumeBody, existing=True)
         options = body.driver_opts or {}
         labels = body.labels or {}
         state = await volumes.create(body.name, body.driver, options, labels, cause_of(request), since=body.created_at)
@@ -94,13 +94,13 @@ def blueprint(
 
     @routes.post("/imports/network")
     async def network() -> Response:
-        body = await decode_body(request, _NetworkBody)
+        body = await decode_body(request, _NetworkBody, existing=True)
         return json_response({"Id": await networks.create_local(body, cause_of(request), body.origin)}, 201)
 
     @routes.post("/imports/container")
     async def container() -> Response:
-        body = await decode_body(request, _ContainerBody)
-        name = checked_name(Query.of(request).text("name"))
+        body = await decode_body(request, _ContainerBody, existing=True)
+        name = checked_name(Query.of(request).text("name"), existing=True)
         converted, _ = convert_create_body(body, request.api_version, cgroup_v2=settings.facts.cgroup_v2)
         imported = replace(converted, origin=body.origin)
         return json_response(

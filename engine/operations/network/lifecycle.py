@@ -20,6 +20,7 @@ from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.sizes import check_name_length
 from engine.eventlog.network_secrets import encrypt_settings
 from engine.eventlog.store import StateStore
 from engine.lib.errors import AmbiguousPrefixError, DriverError, ErrorKind, Reason, Rejected
@@ -77,6 +78,7 @@ class NetworkOperations:
 
     async def create(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
         """Create a network, and return its id when it can be used."""
+        check_name_length("network", body.name)
         available = await self._planning.available(body.driver, "", body.options)
         driver = available.drivers.get(body.driver)
         spans_nodes = driver is not None and driver.spans_nodes and not body.config_only

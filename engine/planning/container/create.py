@@ -36,6 +36,7 @@ from engine.aggregates.values.container.selinux import SecurityLabels, labels_of
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeName, short
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.ports import exposed_ports, normalized_bindings, port_requests
+from engine.aggregates.values.sizes import check_name_length, check_texts
 from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
@@ -139,6 +140,8 @@ class ContainerPlanner:
             Rejected: For the first rule that is broken.
         """
         host, warnings = self.checked(request, config)
+        if request.origin is None:
+            check_texts("the labels of the container and its image are", config.labels or {})
         check_log_options(host.log_config, self._facts.log_drivers)
         port_requests(config.exposed_ports or {}, host.port_bindings or {}, host.publish_all_ports)
         host = replace(host, port_bindings=host.port_bindings and normalized_bindings(host.port_bindings))
@@ -352,9 +355,14 @@ def volumes_of(command: CreateContainer, drivers: Mapping[str, VolumeDriver] = D
     return tuple(volumes.values())
 
 
-def checked_name(name: str) -> str:
-    """Return a container's name without its slash. Raises Rejected(INVALID) in moby's words."""
+def checked_name(name: str, *, existing: bool = False) -> str:
+    """Return a container's name without its slash. Raises Rejected(INVALID) in moby's words.
+
+    The name of an `existing` container, which is imported from Docker, may have any length.
+    """
     bare = name.removeprefix("/")
+    if not existing:
+        check_name_length("container", bare)
     if not RESTRICTED_NAME.fullmatch(bare):
         raise Rejected(
             Reason.INVALID,

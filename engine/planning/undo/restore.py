@@ -23,6 +23,7 @@ from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, Target, image_alone
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import overlap
+from engine.aggregates.values.sizes import check_name_length
 from engine.aggregates.volume import CreateVolume, RestoreVolume
 from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
@@ -195,6 +196,7 @@ def _renamed(record: KeptState, name: str) -> KeptState:
         name = checked_name(name)
         removed = replace(removed, container=replace(removed.container, name=name))
     elif removed.network is not None:
+        check_name_length("network", name)
         if not name.strip() or name in PREDEFINED_NAMES:
             raise Rejected(Reason.INVALID, f"invalid network name: {name}")
         settings = replace(removed.network.settings, name=name)

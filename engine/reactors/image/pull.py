@@ -39,6 +39,7 @@ from engine.aggregates.values.image.manifest import (
 from engine.aggregates.values.image.platform import Platform, effective_platform, fallbacks
 from engine.aggregates.values.image.reference import TAG, Reference
 from engine.aggregates.values.image.target import NO_DOCUMENTS, Documents, StoredManifest
+from engine.aggregates.values.sizes import check_texts
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.storage import StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
@@ -305,6 +306,7 @@ class ImagePuller:
             await transfer.lease(self._holds, blobs=hold.blobs)
         config = await self._fetch_config(request, resolved)
         self._check(request, resolved, config)
+        _check_labels(config)  # before the layers are downloaded
         specs = layer_specs(manifest.layers, config.diff_ids)
         await hold.add(layers=(layer.chain_id for layer in specs))
         existing = await self._find_complete(ImageID(manifest.config.digest), hold)
@@ -407,6 +409,10 @@ def check_config(config: ImageConfig, layers: int) -> None:
         raise Rejected(Reason.INVALID, TOO_MANY_LAYERS)
 
 
+def _check_labels(config: ImageConfig) -> None:
+    check_texts("the image's labels are", config.config.labels or {})
+
+
 def add_image(
     config: ImageConfig,
     descriptor: Descriptor,
@@ -416,7 +422,12 @@ def add_image(
     origin: str,
     parent: ImageID = ImageID(""),  # noqa: B008 - a constant of a NewType
 ) -> AddImage:
-    """Return the command that records a new image in the event log. Its configuration and layers must be stored."""
+    """Return the command that records a new image in the event log. Its configuration and layers must be stored.
+
+    Raises Rejected(INVALID) if its labels are too large.
+    """
+    if origin != "load":  # which is how existing images come from Docker or from a backup
+        _check_labels(config)
     return AddImage(
         image_id=ImageID(descriptor.digest),
         at=at,

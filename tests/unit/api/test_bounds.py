@@ -54,3 +54,10 @@ def test_subnets_which_are_compared_in_pairs_have_a_limit() -> None:
     subnets = [IPAMConfigBody(subnet=f"10.0.{number}.0/24") for number in range(ipam.POOLS_MAX + 1)]
     with pytest.raises(Rejected, match="at most 128 subnets"):
         ipam.validate(subnets, enable_ipv4=True, enable_ipv6=False)
+
+
+def test_the_labels_of_an_imported_container_have_no_limit() -> None:
+    body = json.dumps({"Labels": {"a": "x" * (2 << 20)}}).encode()
+    with pytest.raises(Rejected, match="Labels is too large"):
+        decode_json(body, ContainerConfig)
+    assert decode_json(body, ContainerConfig, existing=True).labels == {"a": "x" * (2 << 20)}
