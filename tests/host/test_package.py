@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from tests.support.servers.systemd_host import RELEASES, SystemdHost, running_ho
 pytestmark = MARKS
 PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
 BUILD = "/usr/lib/ishmael/current"
+ENGINE_PROGRAM = "readlink /proc/$(systemctl show -P MainPID ishmael)/exe"
 REMOVE_DOCKER = "cp /usr/bin/docker /usr/local/bin; apt-get purge -qy docker.io"
 """On Debian 12, the client is in the daemon's package."""
 LOAD_LIBRARIES = f"""
@@ -142,13 +145,12 @@ def test_the_package_of_0_8_0_is_upgraded_while_containers_run(release: str) -> 
             "docker run -d --init --name counter busybox sh -c 'for i in $(seq 99999); do echo $i; sleep 0.1; done'"
         )
         state = "docker inspect -f '{{.State.Pid}} {{.State.Running}} {{.State.StartedAt}}' web counter"
-        engine_program = "readlink /proc/$(systemctl show -P MainPID ishmael)/exe"
         before = host.out(state)
-        assert host.out(engine_program) == f"/usr/bin/{python}"
+        assert host.out(ENGINE_PROGRAM) == f"/usr/bin/{python}"
 
         host.install(package(PACKAGE_VERSION))
         assert host.out(f"{ENGINE}; {state}") == f"Ishmael\n{before}"
-        assert host.out(engine_program).startswith(host.out(f"realpath {BUILD}"))
+        assert host.out(ENGINE_PROGRAM).startswith(host.out(f"realpath {BUILD}"))
 
         # The old supervisor starts its interpreter again for a container that may trace processes.
         host.out(f"apt-get autoremove -qy; test -x /usr/bin/{python}")
@@ -160,3 +162,12 @@ def test_the_package_of_0_8_0_is_upgraded_while_containers_run(release: str) -> 
         host.out("ishmaeld finish-upgrade --force; apt-get purge -qy 'python3*' 'libpython3*'")
         assert host.out("docker run --rm --cap-add SYS_PTRACE busybox echo new") == "new"
         host.wait_until("curl -fsS 127.0.0.1:8080/passwd && ishmaeld doctor | grep -x 'the host matches the log'")
+
+
+def test_an_installation_without_a_package_has_the_same_interpreter() -> None:
+    with running_host("bookworm") as host:
+        host.out(f"{REMOVE_DOCKER} 'python3*' 'libpython3*'")
+        subprocess.run([sys.executable, "-m", "scripts.package", "install", f"--destdir={host.root}"], check=True)
+        host.out("systemctl daemon-reload; /usr/local/lib/ishmael/lifecycle installed")
+        assert host.out("docker load -qi /srv/busybox.tar >/dev/null; docker run --rm busybox echo hello") == "hello"
+        assert host.out(ENGINE_PROGRAM).startswith("/usr/local/lib/ishmael/versions/")
