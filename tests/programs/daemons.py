@@ -13,7 +13,7 @@ from engine.daemon import stalls
 from engine.version import ENGINE_VERSION
 from tests.programs.host import Host, wait_for
 from tests.support.clients.cli_plugins import write_cli_plugins
-from tests.support.engine import ROOT
+from tests.support.engine import ROOT, python_of
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.servers.registry import TOOLS, find_tool, tool
 
@@ -132,21 +132,25 @@ class Ishmael(Daemon):
         host.write("/etc/ishmael/daemon.json", '{"ip-forward-no-drop": true}')
         write_cli_plugins(host.folder / ".docker")
         self._source = ROOT
+        self._python = sys.executable
         if is_former:
+            release = Path(os.environ.get("ISHMAEL_FORMER") or ROOT).resolve()
             self._source = host.folder / "former"
+            self._python = python_of(release)
             for package in ("engine", "replay"):
-                shutil.copytree(Path(os.environ.get("ISHMAEL_FORMER") or ROOT) / package, self._source / package)
+                shutil.copytree(release / package, self._source / package)
             with (self._source / "engine/version.py").open("a") as module:
                 module.write('ENGINE_VERSION += "+former"\n')
 
     def launch(self) -> None:
-        self.host.start("daemon", sys.executable, "-m", "engine", cwd=self._source)
+        self.host.start("daemon", self._python, "-m", "engine", cwd=self._source)
 
     def upgrade(self) -> None:
         """Take the steps of an installation: a dry run of the new version, then a restart."""
         assert "+former" in self.docker("version")
         self.host.run(sys.executable, "-m", "engine", "dry-run")
         self._source = ROOT
+        self._python = sys.executable
         super().upgrade()
         versions = self.docker("version")
         assert ENGINE_VERSION in versions and "+former" not in versions

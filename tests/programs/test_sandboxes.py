@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from engine.aggregates.values.container import capabilities
+from scripts.package import interpreter
 from tests.e2e.conftest import clear
 from tests.sampling import only_in_trial
 from tests.support.clients.cli_plugins import install_cli_plugins
@@ -124,17 +125,21 @@ def test_an_engine_runs_and_builds_under_the_list(engine: Engine, inner: str) ->
     assert f"{EVIL}:80" in why(engine, "job")
 
 
-@pytest.mark.parametrize("inner", ["dockerd", "ishmael"])
-def test_compose_and_testcontainers(engine: Engine, inner: str) -> None:
-    library = CACHE / "testcontainers"
+@pytest.mark.parametrize(
+    ("inner", "python", "version"),
+    [("dockerd", "python3.13", "3.13"), ("ishmael", "/usr/lib/ishmael/current/bin/python", interpreter.VERSION)],
+    ids=["dockerd", "ishmael"],
+)
+def test_compose_and_testcontainers(engine: Engine, inner: str, python: str, version: str) -> None:
+    library = CACHE / f"testcontainers-{version}"
     if not library.exists():
-        for_image = ("--python-version=3.13", "--only-binary=:all:", f"--target={library}")
+        for_image = (f"--python-version={version}", "--only-binary=:all:", f"--target={library}")
         subprocess.run([sys.executable, "-m", "pip", "install", "-q", *for_image, "testcontainers"], check=True)
     start(engine, *ENGINES[inner])
     assert "root:" in inside(engine, "docker compose -p test -f - run --rm -T client", COMPOSE_FILE)
     engine.cli("cp", str(library), "job:/library")
     variables = "PYTHONPATH=/library TESTCONTAINERS_RYUK_DISABLED=true TESTCONTAINERS_CONNECTION_MODE=docker_host"
-    assert inside(engine, f"{variables} python3.13", TESTCONTAINERS) == "served"
+    assert inside(engine, f"{variables} {python}", TESTCONTAINERS) == "served"
 
 
 @pytest.mark.parametrize("inner", ["dockerd", "ishmael"])
