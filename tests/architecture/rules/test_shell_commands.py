@@ -1,6 +1,7 @@
 """Every command in a message is rendered by `engine.lib.shell`, because users paste it into a shell as root."""
 
 import ast
+import re
 
 import pytest
 
@@ -48,6 +49,15 @@ def test_values_enter_commands_only_through_a_template(trees: dict[str, ast.Modu
 
 def test_shlex_quotes_only_what_is_parsed_again(trees: dict[str, ast.Module]) -> None:
     assert {name for name, tree in trees.items() if quotes_with_shlex(tree)} == QUOTE_FOR_A_PARSER
+
+
+def test_the_scripts_of_the_console_put_only_ids_into_commands() -> None:
+    """They cannot call `shell.command`. A command with any other value must come from the server."""
+    scripts = "".join(path.read_text() for path in modules()["replay.report.page"].parent.glob("*.js"))
+    commands = re.findall(r"`(?:docker|ishmaeld|replay) [^`\n]*`", scripts)
+    assert {value for command in commands for value in re.findall(r"\$\{(.*?)\}", command)} == {
+        "removal.ID.slice(0, 12)"
+    }
 
 
 @pytest.mark.parametrize(

@@ -175,3 +175,22 @@ def test_a_service_of_the_swarm_is_pointed_to_its_own_rollback(deploy: Deploy) -
     assert "`docker service rollback web`" in engine.cli("rollback", "web", check=False).stderr
     engine.cli("service", "rollback", "--detach", "web")
     assert "A=1" not in engine.out("service", "inspect", "--format={{.Spec.TaskTemplate.ContainerSpec.Env}}", "web")
+
+
+def test_the_advice_after_a_rollback_can_be_pasted_whatever_the_folder_is_called(deploy: Deploy) -> None:
+    site = deploy({"app": service()})
+    folder = site.folder / "a b $(id)"
+    folder.mkdir()
+    (folder / "rows").write_text("order\n")
+    site.app["volumes"].append("./a b $$(id):/data")  # Compose reads `$$` as `$`.
+    site.write()
+    site.compose("up", "-d", "--wait")
+    upgrade_to(site, 2)
+    (folder / "rows").write_text("later\n")
+    output = site.engine.out("rollback", "--with-data", "shop")
+    assert (folder / "rows").read_text() == "order\n"
+    command = output.rpartition("To see those writes, run `")[2].partition("`")[0]
+    assert f"from='{folder}'@" in command, output
+    search_path = f"{os.path.dirname(tool('docker'))}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-c", command], env=site.engine.environment | {"PATH": search_path}, check=True)
+    assert site.engine.out("run", "--rm", "-v", "copy:/data", "busybox", "cat", "/data/rows") == "later"

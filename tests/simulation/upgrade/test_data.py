@@ -163,3 +163,13 @@ def test_a_container_above_the_folder_is_no_reason_to_refuse_and_runs_on(tell: A
         assert (monitor.status.value, monitor.run) == ("running", 1)
 
     tell(story, file)
+
+
+def test_the_advice_after_a_rollback_quotes_the_folder(tell: Any) -> None:
+    file = {name: service for name, service in shop_file("/srv/a b $(id)").items() if name != "wiki"}
+
+    async def story(shop: Shop) -> None:
+        result = await shop.upgrade(changed(file, "app", writes=DAMAGED, behaviour=CRASH))
+        assert "`docker volume create -o from='/srv/a b $(id)'@rollback-" in result.output
+
+    tell(story, file)
