@@ -16,6 +16,7 @@ from engine.formats.dockerfile.interface import LintWarning
 from engine.formats.llb.graph import ProgressGroup
 from engine.lib.clock import Clock
 from engine.lib.concurrency.waiting import Notifier
+from engine.lib.printable import printable_lines
 
 OUTPUT_BYTES_MAX = 2 << 20
 TAIL_BYTES = 256 << 10
@@ -216,6 +217,10 @@ class VertexProgress:
     def write(self, stream: int, data: bytes) -> None:
         self._progress.show(VertexOutput(vertex=self._digest, stream=stream, data=data, at=self._clock.now_ns()))
 
+    def note(self, line: str) -> None:
+        """Show a line of the engine's own among the output. It may quote a registry or an image."""
+        self.write(2, f"{printable_lines(line)}\n".encode())
+
     def warn(self, warning: LintWarning) -> None:
         self._progress.show(VertexWarning(vertex=self._digest, warning=warning))
 
@@ -230,6 +235,6 @@ class VertexProgress:
                 self._layers[layer] = replace(transfer, current=current, total=total, at=now)
                 self._progress.show(self._layers[layer])
             case {"id": str(layer), "status": str(status)} if status.startswith("Retrying"):
-                self.write(2, f"{layer}: {status}\n".encode())
+                self.note(f"{layer}: {status}")
             case {"id": str(layer), "status": "Pushed" | "Pull complete"} if layer in self._layers:
                 self._progress.show(replace(self._layers.pop(layer), at=now, completed_at=now))

@@ -30,7 +30,8 @@ def run(arguments: argparse.Namespace) -> int:
             unknown = _erase(root, [f"container:{name.removeprefix('container:')}" for name in arguments.containers])
     except BlockingIOError:
         print(
-            f"an engine is running on {root}: stop it, or remove each container and run `docker undo --forget NAME`",
+            f"an engine is running on {printable(str(root))}: "
+            "stop it, or remove each container and run `docker undo --forget NAME`",
             file=sys.stderr,
         )
         return 2

@@ -25,7 +25,7 @@ from engine.eventlog.cluster_keys import parse_unlock_key
 from engine.eventlog.salvage import salvage
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.files import exists
-from engine.lib.printable import printable
+from engine.lib.printable import printable, printable_lines
 from engine.migrations.data_root import read_version
 from engine.projections.events.feed import EventsFeed
 from engine.projections.views import Views
@@ -45,13 +45,13 @@ def run(arguments: argparse.Namespace, config: DaemonConfig) -> None:
     elif arguments.command == "check-import":
         check_import(_docker_root(arguments), unix_socket(config, arguments), config)
     elif arguments.command == "restore":
-        print("\n".join(_restore(arguments, config)))
+        print(printable_lines("\n".join(_restore(arguments, config))))
     elif arguments.command == "restore-swarm":
         print("\n".join(map(printable, trio.run(_restore_swarm, arguments, config))))
     elif arguments.command == "teardown":
         trio.run(bootstrap.teardown, config)
     else:
-        print("\n".join(_dry_run(bootstrap.remapped(config)[0])))
+        print(printable_lines("\n".join(_dry_run(bootstrap.remapped(config)[0]))))
 
 
 def _docker_root(arguments: argparse.Namespace) -> DockerRoot:

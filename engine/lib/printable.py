@@ -26,6 +26,14 @@ def printable(text: str) -> str:
     return "".join(character if character.isprintable() else _escaped(character) for character in text)
 
 
+def printable_lines(text: str) -> str:
+    r"""Like `printable`, but keep the line feeds and tabs that Docker's messages have. `\r\n` becomes `\n`."""
+    if text.isprintable():
+        return text
+    lines = text.replace("\r\n", "\n").split("\n")
+    return "\n".join("\t".join(map(printable, line.split("\t"))) for line in lines)
+
+
 def printable_json(document: str) -> str:
     """Escape the control characters in a JSON document, except its own line breaks. Its meaning is unchanged."""
     return "\n".join(

@@ -5,6 +5,7 @@ dockerd, and the traceback is logged.
 """
 
 import logging
+from contextlib import suppress
 from http import HTTPStatus
 
 import msgspec
@@ -15,6 +16,7 @@ from engine.api.http.responses import empty, json_response
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.gocompat.unicode import as_valid_utf8
+from engine.lib.printable import printable_lines
 
 log = logging.getLogger(__name__)
 bugs = Bulkhead("a request")
@@ -50,7 +52,14 @@ TOO_MUCH_MEMORY = "the total size of this client's requests in progress is too l
 
 
 def status_and_message(error: BaseException) -> tuple[int, str]:
-    """Return status and message for an error."""
+    """Return status and message for an error. Clients print the message, so its control characters are escaped."""
+    status, message = _status_and_raw_message(error)
+    with suppress(UnicodeEncodeError):  # A lone surrogate that stands for no byte is escaped below.
+        message = as_valid_utf8(message)
+    return status, printable_lines(message)
+
+
+def _status_and_raw_message(error: BaseException) -> tuple[int, str]:
     match unwrap(error):
         case Rejected() as rejected:
             return STATUS_OF_REASON[rejected.reason], rejected.message
@@ -71,12 +80,12 @@ async def render(error: Exception) -> Response:
         return empty(304)
     if is_bug(error):
         bugs.report(error)
-    return json_response({"message": as_valid_utf8(message)}, status)
+    return json_response({"message": message}, status)
 
 
 def encode_error_response(status: int, message: str) -> bytes:
     """Return an HTTP/1.1 response for a connection that is refused before a request reaches the application."""
-    body = msgspec.json.encode({"message": message}) + b"\n"
+    body = msgspec.json.encode({"message": printable_lines(message)}) + b"\n"
     head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body
 

@@ -158,7 +158,7 @@ async def attachment(request: EngineRequest, *, multiplexed: bool) -> AsyncItera
         try:
             yield client
         except Exception as error:
-            message = status_and_message(error)[1].encode(errors="replace")
+            message = status_and_message(error)[1].encode()
             await client.end(frame(SYSTEM_ERROR, message) if multiplexed else message + b"\r\n")
             raise
         await client.end()

@@ -14,7 +14,7 @@ from quart import Response
 
 from engine.api.http.errors import bugs, is_bug, status_and_message
 from engine.api.http.request import current_request
-from engine.api.http.responses import JSON
+from engine.api.http.responses import JSON, with_printable_messages
 from engine.lib.errors import DriverError
 
 JSON_LINES = "application/jsonl"
@@ -66,7 +66,7 @@ def json_stream(messages: AsyncIterator[object], content_type: str = JSON, *, li
         encode = msgspec.json.Encoder().encode
         async with aclosing(cast(Any, messages)) as source:
             async for message in source:
-                yield prefix + encode(message) + line_end
+                yield prefix + encode(with_printable_messages(message)) + line_end
 
     return raw_response(lines(), content_type)
 

@@ -20,6 +20,7 @@ from engine.api.serializers.full import full, sparse
 from engine.api.serializers.times import format_status, rfc3339_nano
 from engine.config.daemon import DaemonConfig
 from engine.lib.clock import SECOND_NS
+from engine.lib.printable import printable_lines
 from engine.planning.container.status import counts_as_running, health_of, status_of
 from engine.projections.networks import Networks
 from engine.reactors.container.output.log_spec import readable_log
@@ -218,7 +219,7 @@ def state_document(state: ContainerState, probes: Sequence[HealthResult]) -> dic
         "Dead": status == "dead",
         "Pid": state.pid,
         "ExitCode": state.exit_code,
-        "Error": state.error,
+        "Error": printable_lines(state.error),
         "StartedAt": rfc3339_nano(state.started_at),
         "FinishedAt": rfc3339_nano(state.finished_at),
     }

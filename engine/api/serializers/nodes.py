@@ -11,6 +11,7 @@ from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import Availability, CsiNode, NodeSpec, Role
 from engine.api.serializers.swarm import meta, tls
 from engine.lib.errors import Reason, Rejected
+from engine.lib.printable import printable_lines
 
 
 class NodeSpecBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -42,7 +43,7 @@ def node(
     spec: dict[str, Any] = {"Name": state.spec.name} if state.spec.name else {}
     status: dict[str, Any] = {"State": state.status.value}
     if message := f"{_drain_progress(state, tasks)} {state.message or state.warnings}".strip():
-        status["Message"] = message
+        status["Message"] = printable_lines(message)
     document: dict[str, Any] = {
         "ID": state.id,
         **meta(state.version, state.created_at, state.updated_at),

@@ -17,6 +17,7 @@ from engine.api.serializers.nodes import generic_resources
 from engine.api.serializers.swarm import meta
 from engine.api.serializers.times import rfc3339_nano
 from engine.lib.gocompat.json_fields import omit_empty
+from engine.lib.printable import printable_lines
 from engine.operations.swarm.services import desired_state, node_of
 from engine.planning.swarm.assignment.containers import generic_claims
 from engine.planning.swarm.replicas import count_tasks
@@ -101,7 +102,7 @@ class ServiceSerializer:
                 "Timestamp": rfc3339_nano(state.seen_at),
                 "State": observed.phase.value,
                 "Message": MESSAGES.get(observed.phase, observed.phase.value),
-                **omit_empty(Err=observed.error, ContainerStatus=observed.has_container and container),
+                **omit_empty(Err=printable_lines(observed.error), ContainerStatus=observed.has_container and container),
                 "PortStatus": omit_empty(Ports=observed.ports),
             },
             "DesiredState": desired_state(state, service),

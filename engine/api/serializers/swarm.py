@@ -15,6 +15,7 @@ from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.values.swarm.cluster import Availability, ExternalCA, SwarmSpec, TrustRoot
 from engine.api.serializers.times import rfc3339_nano
 from engine.lib.errors import Reason, Rejected
+from engine.lib.printable import printable_lines
 from engine.planning.swarm.membership import InitSwarm, JoinSwarm, LocalState, SigningRoot, SwarmStatus, ca_address
 
 CLUSTER_NAME = "default"
@@ -279,7 +280,7 @@ def local_info(status: SwarmStatus, state: SwarmState | None, nodes: Sequence[No
         "NodeAddr": status.address,
         "LocalNodeState": status.state.value,
         "ControlAvailable": status.manages,
-        "Error": status.error,
+        "Error": printable_lines(status.error),
         "RemoteManagers": [
             {"NodeID": ids.get(address, ""), "Addr": address} for address in sorted(ids) or status.managers
         ]

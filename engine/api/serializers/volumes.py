@@ -8,6 +8,7 @@ import msgspec
 from engine.aggregates.volume import VolumeState
 from engine.api.serializers.swarm import meta
 from engine.api.serializers.times import rfc3339_nano
+from engine.lib.printable import printable_lines
 
 if TYPE_CHECKING:  # loaded only by a manager
     from engine.aggregates.swarm.volume import ClusterVolumeState
@@ -66,5 +67,9 @@ def cluster_volume(state: ClusterVolumeState) -> dict[str, object]:
         "Name": state.name,
         "Options": settings.driver_opts or None,
         "Scope": "global",
-        **({"Status": {"State": state.status.value, "Error": state.pending_error}} if state.pending_error else {}),
+        **(
+            {"Status": {"State": state.status.value, "Error": printable_lines(state.pending_error)}}
+            if state.pending_error
+            else {}
+        ),
     }

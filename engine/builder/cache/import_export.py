@@ -153,7 +153,7 @@ class CacheTransfers:
         except (Rejected, DriverError) as error:
             if not has_local_cache:
                 raise
-            progress.write(2, f"using only the local image: {error.message}\n".encode())
+            progress.note(f"using only the local image: {error.message}")
 
     def _add_steps(self, build: Build, steps: Iterable[ImportedStep]) -> None:
         imports = build.imports
@@ -280,7 +280,7 @@ class CacheTransfers:
                 try:
                     layer = await origins[diff_id].fetch(origins[diff_id].blobs[diff_id], diff_id, build.hold)
                 except DriverError as error:
-                    progress.write(2, f"WARNING: leaving out a layer of an earlier cache: {error.message}\n".encode())
+                    progress.note(f"WARNING: leaving out a layer of an earlier cache: {error.message}")
                     return None
             blob = (await self._compression.encoded(layer, output.codec, build.hold)).blob
             await self._content.send(remote, blob)

@@ -47,6 +47,7 @@ from engine.formats.llb.source_policy import NotAnImageError, Policy, checked, r
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, Reason, Rejected, describe_unexpected
+from engine.lib.printable import printable_lines
 from engine.lib.rpc import grpc
 from engine.lib.rpc.grpc import Call, Status
 from engine.lib.rpc.messages import encode, sorted_dict, to_message, to_value
@@ -480,6 +481,7 @@ async def _allowed_sources(graph: Graph, policies: Sequence[Policy]) -> dict[Dig
 def _returned(request: pb.ReturnRequest) -> pb.Result:
     """Return the caller's result, or raise the Status that it has returned instead."""
     if request.error.code or request.error.message:
+        request.error.message = printable_lines(request.error.message)  # Clients print the one in the details.
         raise Status(request.error.code or grpc.UNKNOWN, request.error.message, encode(request.error))
     return request.result
 

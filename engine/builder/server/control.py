@@ -33,6 +33,7 @@ from engine.formats.llb.source_policy import read_policies
 from engine.lib.concurrency.quotas import Charge
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, Rejected
+from engine.lib.printable import printable_lines
 from engine.lib.rpc import grpc
 from engine.lib.rpc.grpc import Call, Status
 from engine.lib.rpc.http2 import ByteStream, Connection, Serve, StreamClosedError
@@ -172,7 +173,8 @@ class Control:
             details = BuildDetails(progress=progress, response=response, provenances=job.provenances)
         except (Rejected, DriverError) as error:
             details = BuildDetails(
-                progress=progress, failure=pb.Failure(code=status_of(error).code, message=valid_text(error.message))
+                progress=progress,
+                failure=pb.Failure(code=status_of(error).code, message=printable_lines(valid_text(error.message))),
             )
             raise
         finally:

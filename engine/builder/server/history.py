@@ -15,6 +15,7 @@ from engine.builder.decoding import read_request
 from engine.builder.progress import Progress
 from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import digest_of
+from engine.lib.printable import printable_lines
 from engine.lib.rpc import grpc
 from engine.lib.rpc.grpc import Call, Method, Status
 from engine.lib.rpc.messages import encode, timestamp
@@ -145,7 +146,7 @@ def _event(build: PastBuild, details: BuildDetails | None) -> bytes:
     results = {platform: _result(body) for platform, body in details.provenances.items()} if details else {}
     error = None
     if build.error:
-        error = pb.Failure(code=_CANCELLED if build.is_cancelled else _FAILED, message=build.error)
+        error = pb.Failure(code=_CANCELLED if build.is_cancelled else _FAILED, message=printable_lines(build.error))
     record = pb.HistoryRecord(
         ref=build.reference,
         frontend=build.frontend,

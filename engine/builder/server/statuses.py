@@ -13,6 +13,7 @@ from engine.formats.dockerfile.interface import DockerfileError, UnsupportedErro
 from engine.formats.llb.graph import Excerpt, Range, SourceFile
 from engine.formats.llb.source_policy import DENY, PolicyDeniedError
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.printable import printable_lines
 from engine.lib.rpc import grpc
 from engine.lib.rpc.grpc import Status
 from engine.lib.rpc.messages import decode, encode, timestamp, to_message, valid_text
@@ -41,11 +42,11 @@ def _vertex(item: VertexState) -> pb.Vertex:
     return pb.Vertex(
         digest=item.digest,
         inputs=item.inputs,
-        name=valid_text(item.name),
+        name=printable_lines(valid_text(item.name)),
         cached=item.cached,
         started=timestamp(item.started_at),
         completed=timestamp(item.completed_at),
-        error=valid_text(item.error),
+        error=printable_lines(valid_text(item.error)),
         progress_group=None if item.group is None else to_message(item.group, llb_pb2.ProgressGroup),
     )
 
@@ -72,9 +73,9 @@ def _warning(item: VertexWarning) -> pb.VertexWarning:
     return pb.VertexWarning(
         vertex=item.vertex,
         level=item.level,
-        short=warning.short.encode(),
-        detail=warning.detail.encode().splitlines(),
-        url=warning.url,
+        short=printable_lines(warning.short).encode(),
+        detail=printable_lines(warning.detail).encode().splitlines(),
+        url=printable_lines(warning.url),
         info=to_message(warning.file, llb_pb2.SourceFile) if warning.file else None,
         ranges=[to_message(span, llb_pb2.Range) for span in warning.ranges],
     )
@@ -104,7 +105,7 @@ def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt]
         decision = {"action": DENY, "denyMessages": [{"message": reason} for reason in error.reasons]}
         details.append(any_pb2.Any(type_url=DECISION_DETAIL, value=msgspec.json.encode(decision)))
     message = shortened(error.message)
-    failure = pb.Failure(code=code, message=valid_text(message), details=details)
+    failure = pb.Failure(code=code, message=printable_lines(valid_text(message)), details=details)
     return Status(code, message, encode(failure) if details else b"")
 
 

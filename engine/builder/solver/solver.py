@@ -494,7 +494,7 @@ class Solver:
         if stack_digest((*layer_names(below, packed), *cached.layers)) != cached.stack:
             message = "ignoring a cached result of this step, because it was made on other layers"
             progress = VertexProgress(pending.build.progress, pending.vertex.digest, self._store.clock)
-            progress.write(2, f"WARNING: {message}\n".encode())
+            progress.note(f"WARNING: {message}")
             raise DriverError("build", message)
 
     # -- running steps -------------------------------------------------------------------------------------------------

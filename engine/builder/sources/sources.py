@@ -333,8 +333,8 @@ class Sources:
         except DriverError as error:
             if error.kind is not ErrorKind.UNAVAILABLE or must_ask:
                 return None  # the pull reports it, with the registry's message
-            warning = f"WARNING: using the {reference.familiar} that an earlier build has fetched: {error.message}\n"
-            progress.write(2, warning.encode())
+            warning = f"WARNING: using the {reference.familiar} that an earlier build has fetched: {error.message}"
+            progress.note(warning)
             return state, base.digest
         return (state, base.digest) if digest == base.digest else None
 

@@ -17,6 +17,7 @@ from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.credentials import config_folder, read_config
 from engine.cli.plugins.plugin import Argument
 from engine.lib.files import names_in
+from engine.lib.printable import printable_lines
 from engine.lib.removal import temporary_folder
 
 PROJECT_OPTIONS = (
@@ -268,7 +269,7 @@ def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> t
     if any(text in done.stderr for text in _UNSET):
         advice = f" Variables are not set, and the timer has none of your shell's: first put them into {folder}/.env."
     if done.returncode:
-        sys.stderr.write(done.stderr)  # It is not recorded, because it may quote secrets.
+        sys.stderr.write(printable_lines(done.stderr))  # It is not recorded, because it may quote secrets.
         raise ChangedProjectError(f"Compose cannot read its files.{advice}")
     model = json.loads(done.stdout)
     if model["name"] != project:

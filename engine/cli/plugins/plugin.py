@@ -84,7 +84,7 @@ def run_plugin(plugin: Command) -> int:
     _add_command(root.add_subparsers(required=True).add_parser, plugin)
     arguments, unknown = root.parse_known_args([*words[1:], "--help"] if first == "help" else words)
     if unknown:  # The root parser would print its own usage, which names no option.
-        arguments.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
+        arguments.parser.error(f"unrecognized arguments: {printable(' '.join(unknown))}")
     try:
         arguments.run(Client(os.environ.get(CLI_VARIABLE, "docker"), global_options), arguments)
         sys.stdout.flush()

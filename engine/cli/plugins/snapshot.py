@@ -46,7 +46,7 @@ def _restore(client: Client, arguments: Namespace) -> None:
     query = {"snapshot": list(map(_absolute, arguments.snapshots)), "discard-present": arguments.discard_present}
     for row in follow_progress(client.messages("POST", "/snapshots/restore", query)):
         former = f" The former data is in {row['FormerData']}." if row["FormerData"] else ""
-        print(f"Restored {row['Snapshot']}.{former}")
+        print(printable(f"Restored {row['Snapshot']}.{former}"))
         print_warnings(row["Warnings"])
 
 
@@ -59,7 +59,7 @@ def _remove(client: Client, arguments: Namespace) -> None:
     errors = []
     for reference in arguments.snapshots:
         try:
-            print(*client.json("DELETE", *_route(reference))["Snapshots"], sep="\n")
+            print(*map(printable, client.json("DELETE", *_route(reference))["Snapshots"]), sep="\n")
         except CommandError as error:
             errors.append(str(error))
     if errors:
@@ -108,7 +108,7 @@ def _import(client: Client, arguments: Namespace) -> None:
     with open(arguments.input, "rb") if arguments.input else nullcontext(sys.stdin.buffer) as archive:
         chunks = iter(partial(archive.read, CHUNK_BYTES), b"")
         if not arguments.project:
-            print(client.json("POST", *_route(arguments.snapshot, "/import"), body=chunks)["Snapshot"])
+            print(printable(client.json("POST", *_route(arguments.snapshot, "/import"), body=chunks)["Snapshot"]))
             return
         folders = list(map(_place, arguments.folder))
         query = {"project": arguments.project, "folder": folders, "volume": arguments.volume}

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import suppress
 from urllib.parse import quote, unquote
 
+from engine.lib.printable import printable_lines
 from engine.lib.rpc.http2 import Connection, Headers, Serve, Stream, StreamClosedError
 
 MESSAGE_BYTES_MAX = 16 << 20
@@ -130,7 +131,7 @@ class Call:
     def end(self, status: Status) -> None:
         trailers = [("grpc-status", str(status.code))]
         if status.message:
-            trailers.append(("grpc-message", quote(status.message, safe=_UNQUOTED, errors="replace")))
+            trailers.append(("grpc-message", quote(printable_lines(status.message), safe=_UNQUOTED)))
         if status.details:
             trailers.append(("grpc-status-details-bin", base64.b64encode(status.details).rstrip(b"=").decode()))
         head = () if self.begun else ((":status", "200"), *_HEAD)

@@ -107,3 +107,15 @@ def test_an_archive_whose_index_is_empty_is_loaded_from_its_manifest_or_refused(
     assert b"it contains no image" in engine.request("POST", "/images/load", with_empty_index(b""))[1]
     answer = engine.request("POST", "/images/load", with_empty_index(image.docker_archive()))[1]
     assert f"Loaded image ID: {image.image_id}".encode() in answer
+
+
+@pytest.mark.parametrize("config", [{"User": FORGED}, {"Entrypoint": [FORGED]}], ids=["user", "entrypoint"])
+def test_the_error_of_a_start_passes_no_control_characters_of_the_image(engine: Engine, config: dict[str, Any]) -> None:
+    engine.request("POST", "/images/load", image_of(busybox_layer(), **config).docker_archive("forging:latest"))
+    container_id = engine.out("create", "forging", "true")
+    started = engine.cli("start", container_id, check=False)
+    recorded = engine.out("inspect", "--format", "{{.State.Error}}", container_id)
+    engine.cli("rm", container_id)
+    assert started.returncode
+    for text in (started.stderr, recorded):
+        assert r"x\x1b[2K\nWARNING: forged" in text and "\x1b" not in text, text

@@ -54,7 +54,7 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
         except Rejected as error:  # Only on this route, dockerd sends errors as text.
             status, message = status_and_message(error)
             content_type = stream_content_type(request.api_version, multiplexed=False)
-            return Response(f"{message}\r\n".encode(errors="replace"), status, content_type=content_type)
+            return Response(f"{message}\r\n".encode(), status, content_type=content_type)
         options = _options(query, state, keys, multiplexed=not state.config.tty)
         async with (
             trio.open_nursery() as nursery,

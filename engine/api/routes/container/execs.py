@@ -15,6 +15,7 @@ from engine.api.http.streaming import frame
 from engine.api.params import Query, cause_of
 from engine.api.routes.container.streams import terminal_size
 from engine.lib.clock import Clock
+from engine.lib.printable import printable_lines
 from engine.operations.container.execs import AlreadyStarted, ExecOperations
 
 STDOUT = 1
@@ -125,7 +126,7 @@ def _console_size(body: ExecBody | StartBody) -> tuple[int, int]:
 
 async def _send_error(client: Hijacked, message: str, *, multiplexed: bool) -> None:
     """Report a failed start as output, because the status line has been sent."""
-    line = message.encode() + b"\r\n"
+    line = printable_lines(message).encode() + b"\r\n"
     await client.send_all(frame(STDOUT, line) if multiplexed else line)
 
 

@@ -23,6 +23,7 @@ from engine.api.serializers.log_lines import LogRenderer
 from engine.drivers.interfaces.logs import LogEntry
 from engine.lib.clock import Clock
 from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.printable import printable_lines
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.swarm.registry_options import RegistryOptions
 lazy from engine.api.serializers.services import ServiceSerializer  # only a manager loads the swarm
@@ -157,7 +158,7 @@ def _log_response(service: ServiceState, batches: AsyncGenerator[list[LogEntry]]
                     if chunk := b"".join(new_renderer()([entry]) for entry in entries):
                         yield chunk
         except DriverError as error:
-            line = f"Error grabbing logs: {error.message}\n".encode()
+            line = f"Error grabbing logs: {printable_lines(error.message)}\n".encode()
             yield frame(ERROR_STREAM, line) if multiplexed else line
 
     return raw_response(chunks(), stream_content_type(request.api_version, multiplexed=multiplexed))

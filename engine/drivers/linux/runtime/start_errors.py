@@ -8,6 +8,7 @@ import msgspec
 
 from engine.drivers.linux.runtime.connection import SupervisorError
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.printable import printable
 
 CREATE_PREFIX = "failed to create task for container: OCI runtime create failed: "
 """Docker's message also names containerd's shim and runc, which are not involved here."""
@@ -30,6 +31,8 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
     if text.startswith("runtime log: "):
         text = last_runtime_error(text.removeprefix("runtime log: "))
         prefix = prefix.removesuffix(_RUNC_EXEC_PREFIX)
+    else:
+        text = printable(text)  # It quotes the image's command and paths, whose line feeds runc escapes too.
     lower = text.lower()
     if "executable file not found" in lower or "no such file or directory" in lower:
         code = 127

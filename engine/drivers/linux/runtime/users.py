@@ -28,6 +28,7 @@ from engine.formats.oci.spec import Identity
 from engine.lib.concurrency.caches import Cache
 from engine.lib.errors import DriverError
 from engine.lib.files import closing_fd
+from engine.lib.printable import printable
 
 _FUNCTION = "engine.drivers.linux.storage.tasks.users:look_up_user"
 LOOK_UP = Task(_FUNCTION, UserFields[Overlay], User, READ_TREES)
@@ -223,3 +224,8 @@ def _as_driver_error() -> Iterator[None]:
         yield
     except OSError as error:
         raise DriverError(_OPERATION, str(error), errno=error.errno or 0) from error
+    except DriverError as error:
+        # It quotes the image's user. The API keeps line feeds, so one in the name would forge a line of output.
+        error.message = printable(error.message)
+        error.args = (error.message,)
+        raise
