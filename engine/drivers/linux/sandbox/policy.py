@@ -76,7 +76,10 @@ _CLONE_THREAD = 0x00010000
 _CLONE_NAMESPACES = 0x7E020000
 _MADV_HWPOISON = 100
 _TCGETS2 = 0x802C542A
+FIEMAP = 0xC020660B
+"""Reads where a file's blocks are, for the size of a tree with reflink clones."""
 _IOCTLS = (
+    FIEMAP,
     termios.FIOCLEX,
     termios.FIONCLEX,
     termios.FIONBIO,

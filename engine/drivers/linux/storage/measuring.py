@@ -20,8 +20,8 @@ async def tree_sizes[Name](
     """Return the total size of each tree's files in bytes. Only one measurement runs at a time.
 
     An unreadable tree is omitted, and a missing one has the size 0. With `allocated`, a file counts with the space that
-    it takes on the disk, so without its holes. `left_out` has the paths in a tree that do not count, such as `/media`.
-    Raises DriverError.
+    it takes on the disk, so without its holes, and blocks that reflink clones share count once. `left_out` has the
+    paths in a tree that do not count, such as `/media`. Raises DriverError.
     """
     binds = {name: Bind(path, optional=True, follow_links=False) for name, path in trees.items()}
     return await _measured(workers, binds, left_out or {}, allocated=allocated)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 
 from engine.drivers.linux.storage.tasks.fields import DiffFields, MeasureFields
 from engine.drivers.linux.storage.tree.comparison import changed_size
+from engine.drivers.linux.storage.tree.shared_extents import SharedExtents
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import DirectoryMovedError, entries_below
 from engine.lib.files import closing_fd, is_file
@@ -48,13 +49,16 @@ def tree_size(path: str, left_out: Iterable[str] = (), *, allocated: bool = Fals
 def _size_of(root: int, left_out: Collection[bytes] = (), *, allocated: bool) -> int:
     total = 0
     seen = Table()
+    clones = SharedExtents(root)
     with contextlib.suppress(DirectoryMovedError):
-        for _, status in entries_below(root, left_out):
+        for path, status in entries_below(root, left_out):
             if not stat.S_ISDIR(status.st_mode) and (status.st_nlink == 1 or seen.get(inode_of(status)) is None):
                 if status.st_nlink > 1:
                     seen[inode_of(status)] = b""
                 total += _bytes_of(status, allocated=allocated)
-    return total
+                if allocated and path is not None:
+                    clones.add(path, status)
+    return max(0, total - clones.repeated_bytes())
 
 
 def _bytes_of(status: os.stat_result, *, allocated: bool) -> int:
