@@ -100,7 +100,9 @@ class ContainerOperations:
             else:
                 await store.log.execute(command, cause=cause)
             await self._wait_for_start(container_id)
-        except Rejected:
+        except Rejected as error:
+            if error.reason is Reason.NOT_MODIFIED:  # Another start may still be in progress, and may fail.
+                await self._wait_for_start(container_id)
             await self._wait_for_auto_removal(container_id)
             raise
 

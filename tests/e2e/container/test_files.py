@@ -182,6 +182,21 @@ def test_a_start_waits_for_an_upload_that_has_the_layer_mounted(engine: Engine, 
     assert has_waited
 
 
+def test_a_second_start_reports_the_outcome_of_the_one_in_progress(engine: Engine) -> None:
+    engine.cli("create", "--name=box", "busybox", "/missing")
+    first, second = link_layer("first", "target")[: tarfile.BLOCKSIZE], link_layer("second", "target")
+    with contextlib.closing(UnixConnection(str(engine.socket))) as upload, ThreadPoolExecutor() as clients:
+        upload.request("PUT", "/containers/box/archive?path=/", first, {"Content-Length": str(len(first + second))})
+        upper = engine.json("/containers/box/json")["GraphDriver"]["Data"]["UpperDir"]
+        engine.wait_for(lambda: Path(upper, "first").is_symlink())
+        starts = [clients.submit(engine.request, "POST", "/containers/box/start") for _ in range(2)]
+        done_early = wait(starts, timeout=0.5).done
+        upload.send(second)
+        assert upload.getresponse().status == 200
+        assert [start.result()[0] for start in starts] == [400, 400]
+    assert not done_early
+
+
 def test_cp_into_a_read_only_container_is_refused(engine: Engine, tmp_path: Path) -> None:
     """Its root is read-only for all users; its volumes are not."""
     (tmp_path / "f").write_text("x")
