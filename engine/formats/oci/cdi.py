@@ -103,12 +103,17 @@ def mount_entry(mount: Mount) -> dict[str, Any]:
     return {"destination": mount.container_path, "source": mount.host_path, "type": mount.type, "options": options}
 
 
+def add_groups(process: dict[str, Any], edits: Edits) -> None:
+    """Give a container's process, or an exec, the groups that it needs to open its devices."""
+    if groups := (*process["user"].get("additionalGids", ()), *filter(None, edits.additional_gids)):
+        process["user"]["additionalGids"] = list(dict.fromkeys(groups))
+
+
 def apply(spec: dict[str, Any], edits: Edits) -> None:
     """Add variables, groups and hooks to a spec. Nodes and mounts are not added here, because others compete."""
     process = spec["process"]
     process["env"] = list({variable.partition("=")[0]: variable for variable in (*process["env"], *edits.env)}.values())
-    if groups := (*process["user"].get("additionalGids", ()), *filter(None, edits.additional_gids)):
-        process["user"]["additionalGids"] = list(dict.fromkeys(groups))
+    add_groups(process, edits)
     for hook in edits.hooks:
         fields = {"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout}
         call = {name: value for name, value in fields.items() if value}

@@ -5,6 +5,7 @@ it decrypts the environment. Pure functions in engine/formats/oci then build the
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -295,6 +296,8 @@ class ProcessSpecs:
             "capabilities": oci.capability_sets(names),
             "rlimits": oci.rlimits(state.host.ulimits or (), self._traits.ulimits),
         }
+        with suppress(Rejected):  # The device's specification may have been removed since the start.
+            cdi.add_groups(process, await self._devices.edits(state.host.device_requests or ()))
         if state.host.oom_score_adj or self._traits.oom_protected:
             process["oomScoreAdj"] = max(state.host.oom_score_adj, self._traits.oom_score_min)
         if self._traits.apparmor:

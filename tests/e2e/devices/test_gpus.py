@@ -94,6 +94,13 @@ def test_a_cdi_node_has_the_specified_numbers_and_belongs_to_the_user(
     assert seen.splitlines() == ["1:7 666 1000:2000", "1:5 660 1000:2000", "1:5 600 0:44"]
 
 
+def test_an_exec_gets_the_groups_of_a_cdi_device(host: DeviceHost, engine: Engine) -> None:
+    host.specify_gpu(additionalGids=[44], hooks=[])
+    engine.cli("run", "-d", "--name=box", "--network=none", "--gpus=all", "--user=1000", "busybox", "sleep", "1000")
+    assert "44" in engine.out("exec", "box", "id", "-G").split()
+    engine.cli("rm", "-f", "box")
+
+
 def test_a_users_bind_wins_over_the_mounts_of_a_device(host: DeviceHost, engine: Engine) -> None:
     """The mount below the bind must not leave a mount point in the user's folder either."""
     host.path("/srv/library").write_text("of the vendor")
