@@ -443,6 +443,21 @@ def test_a_new_constraint_moves_only_the_tasks_that_break_it(model: ModelSwarm) 
     assert model.placed() == [0, 0, 3]
 
 
+def test_new_preferences_or_room_for_more_replicas_replace_no_task(model: ModelSwarm) -> None:
+    model.deploy(replicas=3, Placement={"MaxReplicas": 1})
+    spread = [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]
+    for placement in ({"MaxReplicas": 2}, {"MaxReplicas": 2, "Preferences": spread}, {}):
+        model.deploy(replicas=3, Placement=placement)
+        assert (model.placed(), model.web.tasks_made) == ([1, 1, 1], 3)
+
+
+def test_a_lower_limit_of_replicas_for_each_node_is_enforced(model: ModelSwarm) -> None:
+    model.deploy(replicas=3, Placement={"Constraints": ["node.labels.zone==b"]})
+    assert max(model.placed()) == 2
+    model.deploy(replicas=3, Placement={"MaxReplicas": 1})
+    assert model.placed() == [1, 1, 1]
+
+
 def test_a_plan_is_executed_at_most_once(model: ModelSwarm) -> None:
     model.submit(spec_of(Mode=JOB))
     commands = plan_service(model.views, model.web, model.now).commands

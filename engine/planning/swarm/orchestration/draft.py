@@ -8,6 +8,7 @@ import functools
 import hashlib
 import itertools
 from collections.abc import Iterable, Iterator
+from math import inf
 
 from msgspec.structs import replace
 
@@ -53,11 +54,14 @@ class Freshness:
     def is_current(self, task: TaskState) -> bool:
         """Whether a task matches the service's spec.
 
-        New constraints alone do not replace a task whose node satisfies them.
+        New constraints alone do not replace a task whose node satisfies them. Neither do new preferences, or a higher
+        limit of replicas for each node.
         """
         placement = self._equivalent_revisions.get(task.revision)
-        if placement is None or placement.constraints == self._placement.constraints:
-            return placement is not None
+        if placement is None or (self._placement.max_replicas or inf) < (placement.max_replicas or inf):
+            return False
+        if placement.constraints == self._placement.constraints:
+            return True
         node = self._nodes.get(task.node_id)
         return not task.node_id or (node is not None and not broken_constraint(node, self._placement))
 
@@ -69,7 +73,7 @@ def _task_settings(revision: Revision) -> object:
     """
     spec = with_defaults(revision.spec)
     return (
-        replace(spec.task_template, placement=replace(spec.placement, constraints=())),
+        replace(spec.task_template, placement=replace(spec.placement, constraints=(), preferences=(), max_replicas=0)),
         revision.env,
         revision.log_secrets,
         revision.mount_secrets,
