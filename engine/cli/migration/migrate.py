@@ -426,10 +426,12 @@ class _Back(_Migration):
                 await checks.check_disks(ishmael)
                 status = await read_status(ishmael)
                 own = await containers.inspect_all(ishmael)
-                losses = [*await checks.losses(ishmael, progress.units), *checks.left_in_ishmael(own, progress.images)]
                 source = await DockerObjects.read(progress.root, self._launcher)
+                known = {**own, **await newer_images.taken_down(ishmael, own, source.objects)}
+                losses = await checks.losses(ishmael, progress.units)
+                losses = [*losses, *checks.left_in_ishmael(known, progress.images)]
                 losses += [*await checks.other_devices(ishmael, source), *checks.other_binds(own, source.objects)]
-                image_copies = await self._plan_images(progress, ishmael, own)
+                image_copies = await self._plan_images(progress, ishmael, known)
         except httpx.TransportError:
             image_copies = []
             status = ImportStatus()

@@ -5,7 +5,7 @@ The two engines do not run at the same time, so the images wait in files.
 """
 
 import json
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from pathlib import Path
 
 import httpx
@@ -18,6 +18,7 @@ from engine.cli.migration.client import get, inspect, parse_response, say
 from engine.cli.migration.containers import Containers
 from engine.cli.migration.copies import Copy
 from engine.cli.migration.docker_root import CHUNK_BYTES, Document
+from engine.cli.migration.records import DockerObject
 from engine.config.daemon import ConfigError
 from engine.lib.errors import Rejected
 from engine.lib.file_patterns import matching
@@ -56,6 +57,20 @@ def needed(containers: Containers, imported: Mapping[str, str], running: Collect
                 "its own and create its containers again with that"
             )
     return {tag: next(iter(users[tag])) for tag in sorted(newer)}
+
+
+async def taken_down(ishmael: httpx.AsyncClient, containers: Containers, dockers: Iterable[DockerObject]) -> Containers:
+    """Return Docker's containers that were removed in Ishmael, each with the image that its name stands for by now.
+
+    That is the image with which its project would start again, and which may have written its data.
+    """
+    removed: dict[str, Document] = {}
+    for original in dockers:
+        if original.kind is ObjectKind.CONTAINER and original.name not in containers and "Error" not in original.record:
+            tag = _tag_of(original.record)
+            if tag and (image := await inspect(ishmael, ObjectRef(ObjectKind.IMAGE, tag))):
+                removed[original.name] = {"Image": image["Id"], "Config": {"Image": tag}, "State": {"Running": False}}
+    return removed
 
 
 def _tag_of(container: Document) -> str:

@@ -656,6 +656,26 @@ def test_docker_gets_the_images_of_updated_containers_and_of_new_ones_that_run()
         newer_images.needed(present, imported, {"ended"})
 
 
+async def test_docker_gets_the_image_of_a_project_that_was_updated_and_taken_down() -> None:
+    tags = {"/images/wiki:latest/json": "sha256:2", "/images/db:1/json": "sha256:1"}
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        image_id = tags.get(request.url.path)
+        return httpx.Response(200, json={"Id": image_id}) if image_id else httpx.Response(404)
+
+    imported = {"wiki": "sha256:0", "db": "sha256:1", "pruned": "sha256:3"}
+    references = {"wiki": "wiki", "db": "db:1", "pruned": "shop"}
+    dockers = [
+        records.DockerObject(ObjectKind.CONTAINER, name, with_image(name, references[name], image_id))
+        for name, image_id in imported.items()
+    ]
+    async with httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://localhost") as ishmael:
+        removed = await newer_images.taken_down(ishmael, {}, dockers)
+    assert newer_images.needed(removed, imported, ()) == {"wiki:latest": "sha256:2"}
+    (warning,) = checks.left_in_ishmael(removed, imported)
+    assert warning.startswith("container wiki has another image by now")
+
+
 def test_the_way_back_warns_of_a_stopped_container_with_another_image() -> None:
     (warning,) = checks.left_in_ishmael(by_name(container("db", runs=False)), {"db": "older"})
     assert "db has another image" in warning
