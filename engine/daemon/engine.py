@@ -134,6 +134,7 @@ class Engine:
         self._loaders = loaders
         self._tracing: tuple[Middleware, ...] = ()
         self._socket_files: Collection[str] = ()
+        self._own_socket_files: Collection[str] = ()
         self.leave_clients_attached = drivers.leave_clients_attached
 
     @asynccontextmanager
@@ -317,6 +318,7 @@ class Engine:
             "resolver": partial(checks.resolver, drivers.resolver, config.exec_root),
             "forwarding": partial(checks.forwarding, views, drivers.host, ip_forward=config.ip_forward),
             "sockets": lambda: checks.sockets(views, drivers.host, self._socket_files),
+            "socket files": lambda: checks.deleted_sockets(drivers.host, self._own_socket_files),
             "subnets": lambda: subnet_conflicts(drivers.networks, views.networks),
             "links": partial(lost_networks.lost_links, views, drivers.sandboxes),
             "shares": partial(checks.shares, views, drivers.host_paths),
@@ -394,6 +396,8 @@ class Engine:
             socket_files: The paths of the API's unix sockets.
         """
         self._socket_files = socket_files
+        # The file of an inherited socket may be in another mount namespace.
+        self._own_socket_files = [path for path in socket_files if await self._drivers.host.has_socket(path)]
         if not self.damage:
             self.conditions.add_check(partial(checks.certificates, self.store, validities))
             await Bulkhead("conditions").supervise(self.conditions.run)

@@ -169,3 +169,26 @@ def test_after_an_update_and_the_way_back_docker_runs_the_newer_image(host: Syst
     assert host.out(f"docker run --rm {former} cat /version; docker run --rm app:1 cat /version").split() == ["1", "1"]
     assert host.run("systemctl is-enabled ishmael-update.timer").stdout == "disabled\n"
     assert host.out("find /var/lib/ishmael -name 'migration*'") == ""
+
+
+def test_the_way_back_takes_the_newer_image_of_a_project_that_is_down(host: SystemdHost) -> None:
+    make_image = "docker run --name new busybox sh -c 'echo %d >/version'; docker commit new app; docker rm new"
+    service = {"image": "app", "init": True, "command": "sleep 9999", "volumes": ["data:/data"]}
+    host.write("/srv/shop/compose.yaml", json.dumps({"services": {"app": service}, "volumes": {"data": {}}}))
+    host.out("docker rmi shop; docker -H unix:///run/ishmael.sock rmi shop")
+    host.out(f"{make_image % 1}; cd /srv/shop; docker compose up -d; ishmaeld migrate")
+    host.out(f"{make_image % 2}; cd /srv/shop; docker compose up -d; docker compose down")
+    assert "container shop-app-1 has another image by now" in host.run("ishmaeld migrate-back").stdout
+    host.out("ishmaeld migrate-back --force; cd /srv/shop; docker compose up -d")
+    assert host.out("docker exec shop-app-1 cat /version") == "2"
+
+
+def test_the_remedy_for_a_deleted_socket_brings_it_back(host: SystemdHost) -> None:
+    host.out(f"{IN_ISHMAEL}; docker run -d --name kept --init shop sleep 9999")
+    started = host.out(f"{IN_ISHMAEL}; docker inspect -f {{{{.State.Pid}}}} kept")
+    host.out("ln /run/ishmael.sock /run/spare.sock; rm /run/ishmael.sock")
+    info = "docker -H unix:///run/spare.sock info 2>&1 | grep 'was deleted'"
+    host.wait_until(info)
+    (remedy,) = re.findall(r"`(.+?)`", host.out(info))
+    host.out(remedy)
+    assert host.out(f"{IN_ISHMAEL}; docker inspect -f {{{{.State.Pid}}}} kept") == started

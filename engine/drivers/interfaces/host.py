@@ -85,6 +85,10 @@ class Host(Protocol):
         """Return how many unix sockets listen under a path without symbolic links. Only the newest has the file."""
         ...
 
+    async def has_socket(self, path: str) -> bool:
+        """Return whether a path leads to a socket file."""
+        ...
+
     async def mounts_deleted_file(self, pid: int, name: str) -> bool:
         """Return whether a process has a bind mount of a deleted file with this base name."""
         ...

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ import pytest
 from engine.aggregates.values.ids import scratch_id
 from tests.support.audit import events_of
 from tests.support.commands.doctor import doctor, found, mended
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import Engine, UnixConnection, running_engine
 from tests.support.network.neighbour_host import fetch_locally
 
 pytestmark = [pytest.mark.root, pytest.mark.core]
@@ -260,6 +260,22 @@ def test_the_doctor_reports_a_host_on_which_no_container_can_start(tmp_path: Pat
         assert engine.cli("run", "--rm", "busybox", "true", check=False).returncode
         assert found(engine) == {("container", "wrong")}
         assert engine.json("/drift?start=1") == [], "a GET starts nothing"
+
+
+@pytest.mark.slow
+def test_a_deleted_socket_is_a_condition() -> None:
+    with running_engine() as engine:
+        engine.wait_for(lambda: engine.request("GET", "/health")[0] == 200)
+        engine.socket.rename(moved := engine.socket.with_suffix(".moved"))
+
+        def kinds() -> list[str]:
+            with closing(UnixConnection(str(moved))) as connection:
+                connection.request("GET", "/health")
+                return [row["Kind"] for row in json.load(connection.getresponse())["Conditions"]]
+
+        engine.wait_for(lambda: kinds() == ["listener"])
+        moved.rename(engine.socket)
+        engine.wait_for(lambda: engine.request("GET", "/health")[0] == 200)
 
 
 @pytest.mark.slow

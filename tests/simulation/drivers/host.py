@@ -56,6 +56,9 @@ class SimulatedHost:
     async def listeners_at(self, path: str) -> int:
         return 1
 
+    async def has_socket(self, path: str) -> bool:
+        return True
+
     async def mounts_deleted_file(self, pid: int, name: str) -> bool:
         return False
 

@@ -238,6 +238,21 @@ async def sockets(views: Views, host: Host, paths: Collection[str]) -> list[Cond
     return conditions
 
 
+async def deleted_sockets(host: Host, paths: Collection[str]) -> list[Condition]:
+    """Report the API's sockets whose files were deleted, so that no client can connect to them."""
+    restart = shell.message(t"`{systemd_command('systemctl')} restart ishmael.socket ishmael`")
+    return [
+        Condition(
+            kind="listener",
+            subject=path,
+            cause=f"{path} was deleted, so clients cannot connect to it",
+            remedy=f"Restart the engine, with systemd by {restart}. Containers keep running.",
+        )
+        for path in paths
+        if not await host.has_socket(path)
+    ]
+
+
 def lost_binds(views: Views) -> Iterator[Condition]:
     """Report the containers whose restart policy waits for the source of a bind."""
     for state in views.containers:

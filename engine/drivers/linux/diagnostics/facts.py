@@ -146,6 +146,9 @@ class LinuxHost:
         # Any user chooses these names, so they are not looked up. /var/run is the usual link.
         return sum(row[3:4] == [_LISTENING] and row[-1] in (path, f"/var{path}") for row in rows)
 
+    async def has_socket(self, path: str) -> bool:
+        return await trio.Path(path).is_socket()
+
     async def mounts_deleted_file(self, pid: int, name: str) -> bool:
         try:
             async with await trio.Path(self._root, f"proc/{pid}/mountinfo").open("rb") as file:
