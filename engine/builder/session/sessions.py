@@ -9,6 +9,7 @@ import json
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from functools import partial
 
 import msgspec
 import trio
@@ -317,35 +318,42 @@ class Sessions:
             last = self._source_cache.take(build, key) if is_incremental else None
             previous = last.snapshot if last and is_trusted else None
             build.snapshots.add(snapshot)
-
-            def show(done: int, _total: int, completed: int = 0) -> None:
-                now = self._clock.now_ns()
-                build.progress.show(
-                    VertexTransfer(
-                        id=f"transferring {name}:", vertex=vertex.digest, current=done, started_at=started_at, at=now,
-                        completed_at=completed, action="transferring",
-                    )
-                )  # fmt: skip
-
+            show = partial(self._show_transfer, build, vertex.digest, name, started_at)
             # Frontends ask in this way for the files that they read themselves: a Dockerfile, a .dockerignore.
             preload = () if is_incremental else fields["followpaths"]
-            received = await self._trees.synchronize(snapshot, previous, peer, show, preload)
+            is_current = last is not None and last.session == session.id and last.sent_at >= build.command.started_at
+            received = await self._trees.synchronize(
+                snapshot, previous, peer, show, preload, previous_is_current=is_current
+            )
             changed = last.changed if last and last.session == session.id else None
             if received.changed:
                 changed = ChangedFiles(folder=_short_hash(key), count=received.changed, names=received.names)
             if changed is not None:
                 build.changed.append(changed)
-            if not is_incremental:
-                build.temporary_snapshot(snapshot)
-            elif received.is_new:
-                self._source_cache.keep(
-                    build, key, CachedSource(snapshot=snapshot, session=session.id, changed=changed)
-                )
-            else:
+            if not received.is_new:
                 assert previous is not None, "only what was there can be unchanged"
                 snapshot = previous
+            if is_incremental:
+                sent = CachedSource(snapshot=snapshot, session=session.id, sent_at=started_at, changed=changed)
+                self._source_cache.keep(build, key, sent)
+            else:
+                build.temporary_snapshot(snapshot)
             show(received.size, 0, self._clock.now_ns())
         return Result(outputs=((snapshot,),))
+
+    def _show_transfer(
+        self, build: Build, vertex: Digest, name: str, started_at: int, done: int, _total: int, completed_at: int = 0
+    ) -> None:
+        transfer = VertexTransfer(
+            id=f"transferring {name}:",
+            vertex=vertex,
+            current=done,
+            started_at=started_at,
+            at=self._clock.now_ns(),
+            completed_at=completed_at,
+            action="transferring",
+        )
+        build.progress.show(transfer)
 
     # -- sent files ----------------------------------------------------------------------------------------------------
 

@@ -21,12 +21,13 @@ SOURCES_MAX = 128
 class CachedSource(msgspec.Struct, frozen=True, kw_only=True):
     """The snapshot of a build context or a download.
 
-    A context has the `session` that has sent it, and the files that had `changed` then. The other fields are set only
-    for a download; `changed_at` is a Unix time in ns.
+    A context has the `session` that has last sent it, when that began (`sent_at`), and the files that had `changed`
+    then. The other fields are set only for a download. Times are Unix times in ns.
     """
 
     snapshot: SnapshotID
     session: str = ""
+    sent_at: int = 0
     changed: ChangedFiles | None = None
     etag: str = ""
     digest: str = ""

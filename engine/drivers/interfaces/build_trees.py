@@ -204,10 +204,14 @@ class BuildTrees(Protocol):
         peer: Peer,
         progress: Progress | None = None,
         preload: Sequence[str] = (),
+        *,
+        previous_is_current: bool = False,
     ) -> Received:
         """Create a committed snapshot from the files that a client sends with BuildKit's file protocol.
 
-        Files that are unchanged since `previous` are not requested again. For `preload`, see `receive`.
+        Files with the same attributes as in `previous` are not requested again, except those whose time is a whole
+        second. `previous_is_current` drops that exception, for a transfer that the same command has just made.
+        For `preload`, see `receive`.
 
         Raises:
             DriverError: The transfer failed, or the client disconnected.

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import socket
 import subprocess
 import tarfile
@@ -265,6 +266,15 @@ def test_only_the_changed_files_of_a_context_are_sent(engine: Engine, tmp_path: 
     write(tmp_path, {"d/b": "5", "d/e": "6"})
     build(engine, tmp_path, "-t", "changing")
     assert engine.out("run", "--rm", "changing").split() == ["/c/d/b:5", "/c/d/e:6", "/c/keep.log:4"]
+
+
+def test_a_release_with_fixed_times_is_not_taken_for_the_previous_one(engine: Engine, tmp_path: Path) -> None:
+    for version in ("1.0.1", "1.0.2", "1.0.2"):
+        write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY version /", "version": version})
+        os.utime(tmp_path / "version", (315_532_800, 315_532_800))
+        output = build(engine, tmp_path, "-t", "release")
+        assert engine.out("run", "--rm", "release", "cat", "/version") == version
+    assert re.search(r"COPY version /\n#\d+ CACHED", output), output
 
 
 @pytest.mark.slow

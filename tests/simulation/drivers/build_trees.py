@@ -72,6 +72,8 @@ class SimulatedBuildTrees(Port):
         peer: Peer,
         progress: Progress | None = None,
         preload: Sequence[str] = (),
+        *,
+        previous_is_current: bool = False,
     ) -> Received:
         raise DriverError("synchronize", "this machine has no clients that serve", kind=ErrorKind.NOT_IMPLEMENTED)
 

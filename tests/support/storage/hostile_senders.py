@@ -27,6 +27,7 @@ class Sender:
 def entry(path: str, mode: int = stat.S_IFREG | 0o644, link: str = "", **fields: object) -> bytes:
     built = Entry()
     built.path, built.mode, built.link = os.fsencode(path), mode, os.fsencode(link)
+    built.mtime_ns = 1  # Files whose time is a whole second are requested each time.
     for name, value in fields.items():
         setattr(built, name, value)
     return packets.framed(packets.STAT, entry=packets.encoded(built))

@@ -141,3 +141,32 @@ async def test_a_link_in_the_previous_transfer_is_not_followed(trees: LinuxBuild
         contents = [packets.framed(packets.DATA, number, data) for data in (text, b"")]
         await trees.synchronize(part, previous, Sender([*stats, *contents, packets.framed(packets.END)]))
     assert await trees.read((NEXT,), ["d/f", "link/f"]) == {"d/f": b"old!", "link/f": b"new!"}
+
+
+def release(version: bytes | None) -> Sender:
+    """A context in which `version` has a fixed time, and is sent unless it is None."""
+    stats = [entry("program", size=4), entry("version", size=5, mtime_ns=315_532_800 * 10**9)]
+    contents = [packets.framed(packets.DATA, 1, data) for data in (version, b"")] if version else []
+    return Sender([*stats, packets.framed(packets.STAT), *contents, packets.framed(packets.END)])
+
+
+async def first_release(trees: LinuxBuildTrees) -> None:
+    stats = [entry("program", size=4), entry("version", size=5, mtime_ns=315_532_800 * 10**9)]
+    contents = [packets.framed(packets.DATA, *part) for part in ((0, b"text"), (0, b""), (1, b"1.0.1"), (1, b""))]
+    messages = [*stats, packets.framed(packets.STAT), *contents, packets.framed(packets.END)]
+    await trees.synchronize(PART, None, Sender(messages))
+
+
+async def test_a_file_whose_time_is_a_whole_second_is_compared_by_its_data(trees: LinuxBuildTrees) -> None:
+    await first_release(trees)
+    same = await trees.synchronize(NEXT, PART, release(b"1.0.1"))
+    assert (same.is_new, same.changed) == (False, 0)
+    other = await trees.synchronize(NEXT, PART, release(b"1.0.2"))
+    assert (other.is_new, other.names, other.size) == (True, ("version",), 5)
+    assert await trees.read((NEXT,), ["program", "version"]) == {"program": b"text", "version": b"1.0.2"}
+
+
+async def test_one_command_sends_a_file_with_a_fixed_time_only_once(trees: LinuxBuildTrees) -> None:
+    await first_release(trees)
+    assert not (await trees.synchronize(NEXT, PART, release(None), previous_is_current=True)).is_new
+    assert (await trees.synchronize(NEXT, PART, release(b"1.0.2"))).is_new, "the next command asks again"

@@ -272,6 +272,8 @@ class LinuxBuildTrees:
         peer: Peer,
         progress: Progress | None = None,
         preload: Sequence[str] = (),
+        *,
+        previous_is_current: bool = False,
     ) -> Received:
         previous_directory = self._layout.snapshot(previous) if previous else ""
         if previous_directory and not os.path.isdir(f"{previous_directory}/diff"):
@@ -284,6 +286,7 @@ class LinuxBuildTrees:
                 "listing": listing,
                 "previous": "",
                 "previous_listing": "",
+                "previous_is_current": previous_is_current,
                 "preload": preload[:PATHS_MAX],
             }
             if previous_directory:  # Unchanged files become hard links.

@@ -213,12 +213,14 @@ class ReceiveFilesFields[Tree](ReceiveTreeFields[Tree]):
     Attributes:
         listing: An empty file for the client's list of files.
         previous: The directory of the last transfer, or "".
-        previous_listing: The listing of that transfer.
+        previous_listing: The listing of that transfer; empty if an equal list does not prove that the files are equal.
+        previous_is_current: That transfer was for the same command, so times in whole seconds are trusted.
     """
 
     listing: Tree
     previous: Tree | Literal[""]
     previous_listing: Tree | Literal[""]
+    previous_is_current: bool
 
 
 class Transfer(TypedDict):
@@ -227,7 +229,7 @@ class Transfer(TypedDict):
     Attributes:
         size: The number of bytes transferred.
         total: The size of all files in bytes, with the unchanged ones. Absent if the listing is the previous one.
-        unchanged: Everything is as in the previous transfer, and nothing was created.
+        unchanged: Everything is as in the previous transfer. The directory is then incomplete.
         changed: The number of files that differ.
         names: The paths of the first few of them.
         contents: The preloaded files, as from `read_small_files`. Absent if unchanged.

@@ -1,7 +1,9 @@
 """Worker tasks for BuildKit's file protocol with a client: receive a build context, send a result.
 
 The engine passes on the bytes of gRPC messages; stdin is a socket for both directions. Files that are the same as in
-the last transfer (type, permissions, owner, size, time) are linked instead of transferred again.
+the last transfer (type, permissions, owner, size, time) are linked instead of transferred again. A time that is
+a whole second proves nothing: it comes from an archive, a tool that fixes times, or a coarse file system. Such files
+are requested again, and compared by their digests.
 
 Source: tonistiigi/fsutil receive.go, send.go.
 """
@@ -34,6 +36,7 @@ ENTRY_BYTES_MAX = 128 << 10
 _DATA_BYTES = 32 << 10
 _REPORT_BYTES = 1 << 20
 _NAMES_MAX = 20
+_SECOND_NS = 1_000_000_000
 _NO_NAMES = frozenset((b"", b".", b".."))
 _KEPT_XATTRS = (b"user.", b"security.capability")
 
@@ -48,7 +51,7 @@ def receive_files(fields: ReceiveFilesFields[str]) -> Transfer:
                 return {"size": 0, "unchanged": True, "changed": 0, "names": []}
         else:
             with open(fields["listing"], "wb") as listing:
-                outcome = _Receiver(fields["directory"], fields["previous"], listing).run(chunks)
+                outcome = _Receiver(fields, listing).run(chunks)
             if not outcome["unchanged"]:
                 outcome["contents"] = read_small_files(Root(fields["directory"]), fields["preload"])
             return outcome
@@ -81,17 +84,21 @@ class _Receiver:
     tables, by their numbers.
     """
 
-    def __init__(self, directory: str, previous: str, listing: BinaryIO) -> None:
+    def __init__(self, fields: ReceiveFilesFields[str], listing: BinaryIO) -> None:
         self._listing = listing
         self._replies: list[bytes] = []
         self._links = Table()
         """Further names of files, whose contents may not have arrived yet."""
-        self._tree = Root(directory)
-        self._previous = Root(previous) if previous else None
+        self._tree = Root(fields["directory"])
+        self._previous = Root(fields["previous"]) if fields["previous"] else None
+        self._previous_is_current = fields["previous_is_current"]
         self._entries = 0
         self._unchanged = Table()
         """Entries that are unchanged and not created yet, because all of them may be unchanged."""
-        self._differs = self._previous is None
+        self._unproven = Table()
+        """Regular files that have the attributes of the previous transfer, and are requested to compare their data."""
+        self._has_coarse_times = False
+        self._creates_tree = self._differs = self._previous is None
         self._new = self._missing = self._changed = 0
         self._names: list[str] = []
         self._pending = Table()
@@ -112,6 +119,8 @@ class _Receiver:
             raise TaskError("unavailable", "the client has disconnected")
         if not self._is_complete:
             raise PacketError("the transfer ended early")
+        if self._has_coarse_times:
+            self._listing.truncate(0)  # The next transfer must not end just because its list is the same.
         for directory in (self._parent, self._previous_parent, self._tree, self._previous):
             if directory is not None:
                 directory.close()
@@ -176,18 +185,27 @@ class _Receiver:
             entry.xattrs = {name: value for name, value in entry.xattrs.items() if _is_kept(name)}
         if stat.S_ISLNK(entry.mode):
             self._total += len(entry.link)
-        if self._is_unchanged(entry):
-            self._total += entry.size if stat.S_ISREG(entry.mode) else 0
-            if self._differs:
-                self._link(entry, number)
-            else:
-                self._unchanged[_key(number)] = _saved(entry)
+        has_coarse_time = stat.S_ISREG(entry.mode) and entry.size > 0 and entry.mtime_ns % _SECOND_NS == 0
+        self._has_coarse_times |= has_coarse_time
+        if not self._has_same_attributes(entry):
+            self._differs = True
+            if self._previous is not None and not stat.S_ISDIR(entry.mode):
+                self._note_change(entry.path)
+        elif has_coarse_time and not self._previous_is_current:
+            self._unproven[_key(number)] = b""
+        else:
+            self._keep(entry, number)
             return
-        if not self._differs:
-            self._create_unchanged()
-        if self._previous is not None and not stat.S_ISDIR(entry.mode):
-            self._note_change(entry.path)
+        self._create_unchanged()
         self._make(entry, number)
+
+    def _keep(self, entry: Entry, number: int) -> None:
+        """Take an entry from the previous transfer."""
+        self._total += entry.size if stat.S_ISREG(entry.mode) else 0
+        if self._creates_tree:
+            self._link(entry, number)
+        else:
+            self._unchanged[_key(number)] = _saved(entry)
 
     def _note_change(self, path: bytes) -> None:
         """Count a changed file, and keep its name if it is among the first."""
@@ -196,8 +214,10 @@ class _Receiver:
             self._names.append(path.decode(errors="replace"))
 
     def _create_unchanged(self) -> None:
-        """At the first difference, create all entries that were unchanged so far."""
-        self._differs = True
+        """At the first entry that differs or may differ, create all entries that were unchanged so far."""
+        if self._creates_tree:
+            return
+        self._creates_tree = True
         same, self._unchanged = self._unchanged, Table()
         for key, saved in same.items():
             self._link(Entry.restored(saved), int.from_bytes(key))
@@ -208,10 +228,11 @@ class _Receiver:
             return
         with closing_fd(self._previous.directory(b"")) as fd:
             self._missing = count_entries(fd) - (self._entries - self._new)
-        if self._missing and not self._differs:
+        if self._missing:
+            self._differs = True
             self._create_unchanged()
 
-    def _is_unchanged(self, entry: Entry) -> bool:
+    def _has_same_attributes(self, entry: Entry) -> bool:
         if self._previous_parent is None:
             return False
         try:
@@ -274,6 +295,20 @@ class _Receiver:
             os.setxattr(file.fd, DIGEST_XATTR, file.digest.digest())
         _set_attributes(file.fd, file.entry)
         os.close(file.fd)
+        if self._unproven.pop(_key(packet.number)) is not None and not self._has_same_data(file):
+            self._differs = True
+            self._note_change(file.entry.path)
+
+    def _has_same_data(self, file: _File) -> bool:
+        """Compare a received file with that of the previous transfer."""
+        assert self._previous_parent is not None, "it was compared with it"
+        parent, name = self._previous_parent.of(file.entry.path)
+        with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent), "rb") as previous:
+            try:
+                digest = os.getxattr(previous.fileno(), DIGEST_XATTR)
+            except OSError:
+                digest = hashlib.file_digest(previous, "sha256").digest()
+        return digest == file.digest.digest()
 
     def _create(self, number: int) -> _File:
         saved = self._pending.pop(_key(number))
