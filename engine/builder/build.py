@@ -158,6 +158,8 @@ class Build:
         """The files that steps will read of each input, until their digests are computed."""
         self.contexts: Mapping[str, Tree] = {}
         """Trees for `local://` names that were sent with the request."""
+        self.unusable_ignore_file = ""
+        """The error about an ignore file that a frontend has fetched, and whose patterns cannot match; else ""."""
         self.temporary: list[str] = []
         """Snapshots that are discarded after the build."""
         self.snapshots: set[str] = set()

@@ -22,6 +22,7 @@ from engine.builder.server.transcript import transcript
 from engine.builder.solver.entitlements import HOST_NETWORK
 from engine.builder.solver.executor import ProcessFailedError
 from engine.builder.solver.solver import SolveError, Solver
+from engine.builder.sources.ignore_files import encoding_error
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.eventlog.store import StateStore
 from engine.formats.dockerfile.contexts import IGNORE_FILE, dockerfile_paths
@@ -85,6 +86,9 @@ class ClassicBuilds:
                 await self._trees.receive(snapshot, context, preload=_frontend_files(request.options["filename"]))
                 build.contexts = {"context": (snapshot,), "dockerfile": (snapshot,)}
                 await self._check_dockerfile(snapshot, request.options["filename"])
+                # The client has applied this file, even if the frontend reads the Dockerfile's own instead.
+                if error := await encoding_error(self._trees, (snapshot,), (IGNORE_FILE,)):
+                    raise Rejected(Reason.INVALID, error)
             image = await self._convert(build, request, emit)
             if has_old_cache and not request.quiet:
                 await emit({"stream": OLD_EXPORT})

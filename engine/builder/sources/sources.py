@@ -26,10 +26,12 @@ from engine.builder.results import Deferred, ImportedStep, Pin, Result
 from engine.builder.session.policy_sessions import allowed_source, check_meta_request, remote_meta
 from engine.builder.session.sessions import Sessions, list_attribute
 from engine.builder.sources.egress import guarding
+from engine.builder.sources.ignore_files import encoding_error
 from engine.builder.sources.remote import RemoteSources
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
 from engine.eventlog.store import StateStore
+from engine.formats.dockerfile.contexts import IGNORE_FILE
 from engine.formats.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.formats.llb.graph import Vertex
 from engine.formats.llb.graph import vertex as make_vertex
@@ -108,8 +110,24 @@ class Sources:
             build.pins[vertex.digest] = replace(pin, vertex=vertex)
             return result
         if kind == LOCAL:
-            return await self._sessions.receive(build, name, vertex)
+            return await self._from_client(name, source, build, vertex)
         raise Rejected(Reason.NOT_IMPLEMENTED, f"sources of the kind {kind}:// are not supported")
+
+    async def _from_client(self, name: str, source: Source, build: Build, vertex: Vertex) -> Result:
+        """Receive a folder, unless the build has an ignore file that cannot work.
+
+        The image docker/dockerfile parses ignore files itself, and takes one that it cannot fetch for an empty one.
+        Therefore not the transfer of such a file fails, but that of the context.
+        """
+        is_for_frontend = source.attributes.get("local.differ") == "none"
+        if build.unusable_ignore_file and not is_for_frontend:
+            raise Rejected(Reason.INVALID, build.unusable_ignore_file)
+        result = await self._sessions.receive(build, name, vertex)
+        if is_for_frontend:
+            paths = [path for path in list_attribute(source, "local.followpaths") if path.endswith(IGNORE_FILE)]
+            if error := await encoding_error(self._trees, result.outputs[0], paths):
+                build.unusable_ignore_file = error
+        return result
 
     async def _apply_policy(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:
         return await allowed_source(self._sessions, build, source, platform, partial(self._describe, build))

@@ -31,6 +31,7 @@ def parse_ignore_file(data: bytes) -> tuple[str, ...]:
     """
     if len(data) > TEXT_LENGTH_MAX:
         raise Rejected(Reason.INVALID, f"the file is larger than {TEXT_LENGTH_MAX} bytes")
+    check_encoding(data)
     patterns = []
     for line in data.removeprefix(b"\xef\xbb\xbf").split(b"\n"):
         if len(line) > LINE_LENGTH_MAX:
@@ -47,6 +48,27 @@ def parse_ignore_file(data: bytes) -> tuple[str, ...]:
         if len(patterns) > PATTERNS_MAX:
             raise _too_many()
     return tuple(patterns)
+
+
+def check_encoding(data: bytes) -> None:
+    """Raise Rejected for an ignore file whose lines cannot match, so that the files they name would be copied.
+
+    A line may end in any number of CRs. `[CR]` is allowed, because the usual ignore list for macOS has `Icon[CR]`.
+    """
+    if b"\0" in data:
+        number = data.count(b"\n", 0, data.index(b"\0")) + 1
+        raise Rejected(
+            Reason.INVALID,
+            f"line {number} has a NUL byte, so it is probably in UTF-16, which `>` and `>>` of Windows PowerShell "
+            "write. Its patterns would exclude nothing. Save the file as UTF-8",
+        )
+    for number, line in enumerate(data.split(b"\n") if b"\r" in data else (), 1):
+        if b"\r" in line.strip().replace(b"[\r]", b""):
+            raise Rejected(
+                Reason.INVALID,
+                f"line {number} has a carriage return (CR) inside it, which does not end a line. The patterns around "
+                "it would exclude nothing. Save the file with LF or CRLF line endings",
+            )
 
 
 class Pattern(msgspec.Struct, frozen=True, kw_only=True):

@@ -277,6 +277,16 @@ def test_a_release_with_fixed_times_is_not_taken_for_the_previous_one(engine: En
     assert re.search(r"COPY version /\n#\d+ CACHED", output), output
 
 
+@pytest.mark.parametrize("path", [".dockerignore", "Dockerfile.dockerignore", "named/.dockerignore"])
+def test_an_ignore_file_with_a_line_in_utf16_fails_the_build(engine: Engine, tmp_path: Path, path: str) -> None:
+    dockerfile = "FROM scratch\nCOPY . /\nCOPY --from=named . /"
+    context = write(tmp_path / "context", {"Dockerfile": dockerfile, ".env": "secret", "named/.env": "secret"})
+    (context / path).write_bytes(b"*.log\n" + ".env\r\n".encode("utf-16-le"))
+    options = (f"--build-context=named={context}/named", f"--output={tmp_path}/out")
+    assert f"{Path(path).name}: line 2 has a NUL byte" in build(engine, context, *options, check=False)
+    assert not (tmp_path / "out/.env").exists()
+
+
 @pytest.mark.slow
 def test_a_line_of_dockerignore_that_is_not_utf8_matches_by_its_bytes(engine: Engine, tmp_path: Path) -> None:
     copied = set(map(os.fsdecode, (b"M\xf6ller", "M\ufffdller".encode(), b"a.key")))

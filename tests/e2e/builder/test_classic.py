@@ -366,3 +366,13 @@ def test_isolation_of_windows_is_refused(engine: Engine) -> None:
     status, answer = engine.request("POST", "/build?isolation=hyperv", b"")
     assert status == 400
     assert b"unsupported isolation" in answer
+
+
+@pytest.mark.parametrize("others", [{}, {"Dockerfile.dockerignore": "*.log"}])
+def test_an_ignore_file_that_the_client_has_misread_fails_the_build(
+    engine: Engine, tmp_path: Path, others: dict[str, str]
+) -> None:
+    files = {"Dockerfile": "FROM busybox\nCOPY . /app", ".env": "secret", ".dockerignore": "*.log\r.env\r", **others}
+    failed = build(engine, write(tmp_path, files), "-t", "leaking", check=False)
+    assert ".dockerignore: line 1 has a carriage return" in failed.stderr
+    assert not engine.out("images", "-q", "leaking")

@@ -158,6 +158,33 @@ def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path
     assert engine.out("run", "--rm", "scripted", "cat", "/f") == "from a script"
 
 
+async def ignore_the_ignore_file(sock: socket.socket) -> None:
+    """Fetch `.dockerignore` as the image docker/dockerfile does, and go on whatever it says."""
+    async with calling(sock) as caller:
+
+        async def fetch(attributes: dict[str, str]) -> None:
+            source = step(op.Source(identifier="local://context", attributes=attributes))
+            request = pb.BridgeSolveRequest(definition=to_definition(assemble(source)), evaluate=True)
+            await caller.call(f"{SERVICE}/Solve", encode(request))
+
+        await fetch({"local.followpaths": '[".dockerignore"]', "local.differ": "none"})
+        with pytest.raises(Status, match="dockerignore: line 1 has a NUL byte"):
+            await fetch({})
+        await caller.call(f"{SERVICE}/Return", encode(pb.ReturnRequest()))
+
+
+def test_an_image_as_frontend_gets_no_context_whose_ignore_file_cannot_work(engine: Engine, tmp_path: Path) -> None:
+    gateway = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"]
+    with standing_in(engine.name):
+        listener = socket.create_server((gateway, 0))
+    with listener, ThreadPoolExecutor() as threads:
+        listener.settimeout(60)
+        folder = frontend(engine, tmp_path, f"nc {gateway} {listener.getsockname()[1]}")
+        (folder / ".dockerignore").write_bytes(".env\r\n".encode("utf-16"))
+        threads.submit(build, engine, folder, check=False)
+        trio.run(ignore_the_ignore_file, listener.accept()[0])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("yes nonsense", 137)])
 def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, script: str, code: int) -> None:

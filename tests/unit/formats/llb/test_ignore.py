@@ -13,6 +13,27 @@ def test_the_file_is_cleaned() -> None:
 
 
 @pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (".env\r\n".encode("utf-16"), "line 1 has a NUL byte.*UTF-16"),
+        (".env".encode("utf-16-be"), "line 1 has a NUL byte"),
+        (".env".encode("utf-32"), "line 1 has a NUL byte"),
+        (b"a\nb\n" + ".env\r\n".encode("utf-16-le"), "line 3 has a NUL byte"),
+        (b"a\r.env\r", "line 1 has a carriage return"),
+        (b"a\n# secrets\r.env", "line 2 has a carriage return"),
+    ],
+)
+def test_lines_that_cannot_match_are_refused(data: bytes, cause: str) -> None:
+    with pytest.raises(Rejected, match=cause):
+        parse_ignore_file(data)
+
+
+def test_carriage_returns_that_work_are_accepted() -> None:
+    patterns = parse_ignore_file(b"# macOS\r\na\r\r\nIcon[\r]\n\rb\r")
+    assert patterns == ("a", "Icon[\r]", "b")
+
+
+@pytest.mark.parametrize(
     ("patterns", "path", "covered"),
     [
         ("**", "a/b", True),
