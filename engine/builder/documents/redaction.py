@@ -1,6 +1,6 @@
 """Keeps what may be secret in a build's options out of the log, and out of default attestations."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from engine.lib.printable import without_url_secrets
 
@@ -23,6 +23,32 @@ def without_values(options: Mapping[str, str]) -> dict[str, str]:
 
 def _is_private(option: str) -> bool:
     return option.startswith(_PRIVATE) and option != _BUILD_NAME
+
+
+def possible_secrets(options: Mapping[str, str]) -> dict[str, str]:
+    """Return the build arguments that are long enough to be recognised in other texts, by name."""
+    return {
+        name.removeprefix(ARGUMENT): value
+        for name, value in options.items()
+        if name.startswith(ARGUMENT) and _is_private(name) and len(value) >= _SECRET_LENGTH_MIN
+    }
+
+
+def has_possible_secret(variables: Iterable[str], options: Mapping[str, str]) -> bool:
+    """Whether one of the variables (`NAME=value`) contains a build argument that may be a secret."""
+    text = "\0".join(variable.partition("=")[2] for variable in variables)
+    return any(value in text for value in possible_secrets(options).values())
+
+
+def variables_without_arguments(variables: Iterable[str], options: Mapping[str, str]) -> list[str]:
+    """Drop the variables (`NAME=value`) that the client has set as build arguments, and those made from one."""
+    secrets = possible_secrets(options).values()
+    kept = []
+    for variable in variables:
+        name, _, value = variable.partition("=")
+        if options.get(ARGUMENT + name) != value and not any(secret in value for secret in secrets):
+            kept.append(variable)
+    return kept
 
 
 def without_arguments(text: str, options: Mapping[str, str]) -> str:

@@ -18,6 +18,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.aggregates.values.ids import Digest
+from collections.abc import Mapping
+from engine.builder.documents.redaction import has_possible_secret
 from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
 from engine.builder.session.sessions import Sessions
@@ -80,9 +82,11 @@ class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
     restore: Restore | None = None
 
 
-def has_secrets(operation: Exec) -> bool:
-    """Whether a process can read secrets. An ssh agent does not hand out its keys."""
-    return bool(operation.secret_env) or any(mount.type == MountType.SECRET for mount in operation.mounts)
+def has_secrets(operation: Exec, options: Mapping[str, str]) -> bool:
+    """Whether a process can read secrets, or a build argument that may be one. An ssh agent hands out no keys."""
+    if operation.secret_env or any(mount.type == MountType.SECRET for mount in operation.mounts):
+        return True
+    return operation.process is not None and has_possible_secret(operation.process.env, options)
 
 
 def network_of(operation: object, default: str) -> str:
@@ -194,9 +198,8 @@ class StepExecutor:
         commit = partial(self._trees.commit, snapshot, stubs, below=below, with_parents=process.remove_mount_stubs)
         if exited.exit_code not in (process.valid_exit_codes or (0,)):
             error = ProcessFailedError(process.args, exited.exit_code, out_of_memory=exited.oom_killed)
-            if has_secrets(
-                operation
-            ):  # It may have copied one, in any encoding, and failed before it removed the copy.
+            if has_secrets(operation, request.build.options):
+                # It may have copied one, in any encoding, and failed before it removed the copy.
                 error.files = below
             elif not request.build.settings.is_classic:
                 with suppress(DriverError):

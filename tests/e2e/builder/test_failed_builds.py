@@ -157,3 +157,25 @@ def test_no_secret_reaches_the_image_of_a_failed_step(engine: Engine, tmp_path: 
     image = image_of_failure(engine, tmp_path / "context", dockerfile, *options)
     assert b"swordfish" not in engine.request("GET", f"/images/{image}/get")[1]
     engine.cli("run", "--rm", image, "sh", "-c", "test -e /before -a ! -e /encoded -a ! -e /secret")
+
+
+def test_no_build_argument_reaches_the_image_of_a_failed_step(engine: Engine, tmp_path: Path) -> None:
+    dockerfile = """FROM busybox
+ARG TOKEN PIN MODE=default
+ENV URL=https://$TOKEN@example.com
+RUN touch /before && test -n "$TOKEN"
+RUN echo $TOKEN | tee /copy | base64 > /encoded; false
+"""
+    image = image_of_failure(engine, tmp_path, dockerfile, "--build-arg=TOKEN=swordfish", "--build-arg=PIN=4711")
+    assert b"swordfish" not in engine.request("GET", f"/images/{image}/get")[1]
+    variables = engine.json(f"/images/{image}/json")["Config"]["Env"]
+    assert [variable for variable in variables if not variable.startswith("PATH=")] == ["MODE=default"]
+    engine.cli("run", "--rm", image, "sh", "-c", "test -e /before -a ! -e /encoded")
+
+
+def test_a_stage_that_has_written_a_build_argument_leaves_no_image(engine: Engine, tmp_path: Path) -> None:
+    images = engine.out("images", "-aq")
+    dockerfile = "FROM busybox\nARG TOKEN\nRUN echo $TOKEN > /.npmrc\nRUN rm /.npmrc\nRUN false\n"
+    output = build(engine, write(tmp_path, {"Dockerfile": dockerfile}), "--build-arg=TOKEN=swordfish", check=False)
+    assert "were not kept: they contain the value of the build argument TOKEN" in output
+    assert engine.out("images", "-aq") == images
