@@ -17,7 +17,7 @@ from engine.api.http.peer import Peer
 from engine.api.http.request import EngineRequest
 from engine.drivers.interfaces.registry import Credentials
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat import regexp, timestamps
+from engine.lib.gocompat import json_matching, regexp, timestamps
 from engine.operations import filters
 
 _FALSE_VALUES = frozenset({"", "0", "no", "false", "none"})
@@ -130,7 +130,7 @@ def decode_platform(text: str) -> Platform:
         Rejected: With the messages of moby's httputils.DecodePlatform.
     """
     try:
-        fields = msgspec.json.decode(text, type=_PlatformParameter)
+        fields = json_matching.decode(text, _PlatformParameter)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"failed to parse platform: {error}") from error
     if not fields.os or not fields.architecture:
@@ -167,7 +167,7 @@ def decode_credentials(encoded: str) -> Credentials | None:
     urlsafe = encoded.replace("+", "-").replace("/", "_").rstrip("=")
     try:
         decoded = base64.b64decode(urlsafe + "=" * (-len(urlsafe) % 4), altchars=b"-_", validate=True)
-        auth = msgspec.json.decode(decoded, type=_AuthConfig | None) or _AuthConfig()
+        auth = json_matching.decode(decoded, _AuthConfig)
         credentials = auth.credentials()
     except (binascii.Error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Rejected(Reason.INVALID, "invalid X-Registry-Auth header: not base64url of JSON") from error
@@ -188,7 +188,7 @@ def credentials_by_registry(request: EngineRequest) -> Mapping[str, Credentials]
 
 def credentials_from(document: bytes) -> Mapping[str, Credentials]:
     """Decode Docker's AuthConfigs, by registry. Raises msgspec.MsgspecError or ValueError."""
-    configs = msgspec.json.decode(document, type=Mapping[str, _AuthConfig])
+    configs = json_matching.decode(document, dict[str, _AuthConfig])
     return {registry: config.credentials() for registry, config in configs.items()}
 
 

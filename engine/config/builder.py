@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.network.egress import NONE, parse_policy
+from engine.lib.gocompat import json_matching
 from engine.lib.gocompat.units import binary_bytes
 
 _KEYS = frozenset({"gc", "entitlements", "history", "egress", "max-concurrent-steps", "max-concurrent-builds"})
@@ -118,7 +119,7 @@ def _rule(settings: Mapping[str, Any]) -> CacheRule:
 def _object(source: object) -> dict[str, Any]:
     if not isinstance(source, Mapping):
         raise TypeError("expected an object")
-    return {str(key).lower(): value for key, value in source.items()}
+    return {json_matching.folded_key(str(key)): value for key, value in source.items()}
 
 
 def _boolean(value: object, *, default: bool) -> bool:

@@ -18,8 +18,16 @@ from engine.config.daemon import (
 from engine.config.disk import DiskConfig
 from engine.config.option_table import Kind
 from engine.config.undo import UndoConfig
+from engine.lib.gocompat import json_matching
 
 RUNC_SHIM = "io.containerd.runc.v2"
+
+
+class _Limits(msgspec.Struct, frozen=True, rename="pascal"):
+    """An entry of `default-ulimits`. As in dockerd, a missing limit is 0."""
+
+    soft: int | float | str = 0
+    hard: int | float | str = 0
 
 
 def boolean(source: object) -> bool:
@@ -87,14 +95,14 @@ def _driver_options(source: object) -> dict[str, dict[str, str]]:
 def _pools(source: object) -> tuple[AddressPool, ...]:
     entries = msgspec.convert(source, list[dict[str, Any] | str])
     pools = [_map(text.split(",")) if isinstance(text, str) else text for text in entries]
+    pools = [json_matching.match_keys(pool, "base", "size") for pool in pools]
     return tuple(AddressPool(base=pool["base"], size=int(pool["size"])) for pool in pools)
 
 
 def _ulimits(source: object) -> tuple[Ulimit, ...]:
     if isinstance(source, dict):
-        return tuple(
-            Ulimit(name=name, soft=int(value["Soft"]), hard=int(value["Hard"])) for name, value in source.items()
-        )
+        by_name = json_matching.convert(source, dict[str, _Limits])
+        return tuple(Ulimit(name=name, soft=int(value.soft), hard=int(value.hard)) for name, value in by_name.items())
     ulimits = []
     for name, limits in _map(source).items():
         soft, _, hard = limits.partition(":")
@@ -112,8 +120,9 @@ def _runtimes(source: object) -> dict[str, RuntimeConfig]:
             raise ValueError("runtime name 'native' is reserved")
         if not isinstance(value, dict):
             raise TypeError(f"runtime {name}: expected an object")
-        arguments = _list(value.get("runtimeArgs") or ())
-        runtimes[name] = RuntimeConfig(path=_runtime_path(name, value), runtime_args=arguments)
+        fields = json_matching.match_keys(value, "path", "runtimeArgs", "runtimeType", "options")
+        arguments = _list(fields.get("runtimeArgs") or ())
+        runtimes[name] = RuntimeConfig(path=_runtime_path(name, fields), runtime_args=arguments)
     return runtimes
 
 
@@ -121,7 +130,7 @@ def _runtime_path(name: str, value: Mapping[str, Any]) -> str:
     """Return the path of the binary, or of the binary that containerd's shim for runc would run."""
     path = value.get("path")
     kind = value.get("runtimeType")
-    settings = value.get("options") or {}
+    settings = json_matching.match_keys(dict(value.get("options") or {}), "BinaryName")
     if path and (kind or settings):
         raise ValueError(f"runtime {name}: cannot have both a path and a runtimeType")
     if path:
@@ -147,7 +156,7 @@ def _nri(source: object) -> NriConfig:
     if not isinstance(source, dict):
         pairs = (term.partition("=") for text in _list(source) for term in text.split(","))
         source = {key: boolean(value or True) if key == "enable" else value for key, _, value in pairs}
-    return msgspec.convert({key: value for key, value in source.items() if value != ""}, NriConfig)
+    return json_matching.convert({key: value for key, value in source.items() if value != ""}, NriConfig)
 
 
 READERS: Mapping[Kind, Callable[[object], Any]] = {

@@ -1,5 +1,6 @@
 """Reads facts about the host: files of /etc and /proc, and the path of the init binary."""
 
+import logging
 import os
 import socket
 from collections.abc import Mapping
@@ -17,6 +18,7 @@ from engine.lib.errors import Rejected
 from engine.planning.host_profile import HostProfile
 from engine.planning.transactions import EphemeralRange
 
+logger = logging.getLogger("ishmael.daemon")
 LINK_VARIABLES = "DOCKER_KEEP_DEPRECATED_LEGACY_LINKS_ENV_VARS"
 """dockerd's environment variable. Here the variables of links are on by default, and any value but 1 turns them off."""
 SECCOMP_PROFILE = Path(__file__).parents[1] / "drivers/linux/seccomp/data/seccomp-default.json"
@@ -95,12 +97,15 @@ def _seccomp_profile(name: str) -> Mapping[str, Any] | None:
         return None
     path = SECCOMP_PROFILE if name in ("", "builtin") else Path(name)
     try:
-        return seccomp.load(path.read_bytes())
+        profile = seccomp.load(path.read_bytes())
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise ConfigError(f"opening seccomp profile ({name}) failed: open {name}: {reason}") from error
     except Rejected as error:
         raise ConfigError(f"invalid seccomp profile ({name}): {error.message}") from error
+    if profile is None:
+        logger.warning("%s: %s", name, seccomp.NO_FILTER)
+    return profile
 
 
 def _read_file(path: str) -> str:

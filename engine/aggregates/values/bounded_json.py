@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from engine.lib.gocompat import json_matching
+
 VALUES_MAX = 250_000
 """The most values in a document. Real ones have a few thousand; an image that exposes every port has 200,000."""
 
@@ -19,20 +21,21 @@ def count_values(body: bytes) -> int:
     return 1 + body.count(b",") + body.count(b"[") + body.count(b"{") - body.count(b"{}")
 
 
+def check_size(body: bytes, values_max: int = VALUES_MAX) -> None:
+    """Raise msgspec.DecodeError if a document may have more than `values_max` values."""
+    if count_values(body) > values_max:
+        raise msgspec.DecodeError(f"the document has more than {values_max} values")
+
+
 def decode(body: bytes) -> Any:
     """Decode a JSON document to plain dicts, lists and scalars.
 
     Raises msgspec.DecodeError if the document is malformed, or if it may have more than `VALUES_MAX` values.
     """
-    return decode_as(body, object)
+    check_size(body)
+    return msgspec.json.decode(body)
 
 
-def decode_as[T](body: bytes, kind: type[T], values_max: int = VALUES_MAX) -> T:
-    """Decode a JSON document to the type `kind`, after checking that it has at most `values_max` values.
-
-    Raises:
-        msgspec.DecodeError: `count_values` exceeds the limit. Other errors are those of `msgspec.json.decode`.
-    """
-    if count_values(body) > values_max:
-        raise msgspec.DecodeError(f"the document has more than {values_max} values")
-    return msgspec.json.decode(body, type=kind)
+def decode_as[T](body: bytes, kind: type[T]) -> T:
+    """Decode a JSON document to the type `kind` as Go does, with keys in any case. For errors, see `decode`."""
+    return json_matching.convert(decode(body), kind)

@@ -9,8 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat import regexp
-from engine.lib.gocompat.json_matching import fold
+from engine.lib.gocompat import json_matching, regexp
 
 CONFIG_MEDIA_TYPE = "application/vnd.docker.plugin.v1+json"
 CONFIG_BYTES_MAX = 1 << 16
@@ -120,7 +119,7 @@ def parse_config(body: bytes) -> PluginConfig:
     if len(body) > CONFIG_BYTES_MAX or b"\\u0000" in body:
         raise Rejected(Reason.INVALID, "invalid config json: too long, or with a zero byte")
     try:
-        config = msgspec.convert(fold(msgspec.json.decode(body), PluginConfig), PluginConfig)
+        config = json_matching.decode(body, PluginConfig)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise Rejected(Reason.INVALID, f"invalid config json: {error}") from error
     if config.interface.socket and not _SOCKET.fullmatch(config.interface.socket):

@@ -16,9 +16,7 @@ from engine.aggregates.values.sizes import TEXTS_BYTES_MAX, check_texts
 from engine.api.http.ignored_fields import unknown_fields
 from engine.api.http.request import EngineRequest
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat import regexp
-from engine.lib.gocompat.json_matching import fold
-from engine.lib.gocompat.unicode import without_lone_surrogates
+from engine.lib.gocompat import json_matching, regexp
 
 JSON = "application/json"
 DEPTH_MAX = 64
@@ -81,8 +79,7 @@ def decode_json[T](
 ) -> T:
     """Decode one document, and add its unknown fields to a list. Raises Rejected(INVALID) `invalid JSON: ...`."""
     try:
-        # Go replaces invalid UTF-8 and lone surrogates by U+FFFD.
-        document = msgspec.json.decode(without_lone_surrogates(body.decode(errors="replace")))
+        document = json_matching.parse(body)
     except RecursionError as error:
         raise Rejected(Reason.INVALID, TOO_DEEP) from error
     except msgspec.DecodeError as error:
@@ -97,7 +94,7 @@ def decode_json[T](
     if ignored_fields is not None:
         ignored_fields += islice(unknown_fields(document, body_type), ENTRIES_MAX)
     try:
-        return msgspec.convert(fold(document, body_type), body_type)
+        return json_matching.convert(document, body_type)
     except msgspec.ValidationError as error:
         raise Rejected(Reason.INVALID, f"invalid JSON: {error}") from error
 

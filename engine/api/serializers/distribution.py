@@ -33,7 +33,7 @@ class _Index(msgspec.Struct, frozen=True):
 
 def index_platforms(body: bytes) -> list[Platform]:
     """Return the platform of each image of an index, in order."""
-    entries = msgspec.json.decode(body, type=_Index).manifests
+    entries = bounded_json.decode_as(body, _Index).manifests
     return [_complete(entry.platform or Platform()) for entry in entries]
 
 

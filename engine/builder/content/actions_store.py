@@ -21,7 +21,7 @@ from engine.builder.documents.outputs import invalid
 from engine.drivers.interfaces.registry import Registry, WebRequest, WebStatusError
 from engine.drivers.interfaces.storage import chunks_of
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.gocompat import regexp
+from engine.lib.gocompat import json_matching, regexp
 from engine.lib.retries import Retries, retried
 
 _SERVICE = "twirp/github.actions.results.api.v1.CacheService"
@@ -123,7 +123,7 @@ class ActionsStore:
         request = WebRequest("POST", msgspec.json.encode({**fields, "version": _VERSION}))
         body = await read_small(self._request(f"{self._url}/{_SERVICE}/{method}", headers, request), method)
         try:
-            return msgspec.json.decode(body, type=_Response)
+            return json_matching.decode(body, _Response)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DriverError("cache", f"the cache service's answer to {method} is malformed: {error}") from error
 

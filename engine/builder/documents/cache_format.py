@@ -130,7 +130,8 @@ def mount_key(name: str) -> str:
 def parse_cache(body: bytes) -> CacheConfig:
     """Read the configuration of a cache or of an image; other builders' have no steps. Raises Rejected(INVALID)."""
     try:
-        return bounded_json.decode_as(body, CacheConfig, _VALUES_MAX)
+        bounded_json.check_size(body, _VALUES_MAX)
+        return msgspec.json.decode(body, type=CacheConfig)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"the cache is damaged: {error}") from error
 

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import msgspec
 
+from engine.aggregates.values import bounded_json
 from engine.builder.documents.manifests import platform_json
 from engine.builder.documents.outputs import epoch_of, invalid
 from engine.formats.dockerfile.image import PATH
@@ -134,9 +135,9 @@ def texts_of(result: pb.Result, prefix: str) -> dict[str, str]:
 def _platforms(result: pb.Result, host: Platform) -> dict[str, Platform]:
     try:
         if PLATFORMS in result.metadata:
-            named = msgspec.json.decode(result.metadata[PLATFORMS], type=_Platforms).platforms
+            named = bounded_json.decode_as(result.metadata[PLATFORMS], _Platforms).platforms
             return {entry.id: Platform(**msgspec.structs.asdict(entry.platform)) for entry in named}
-        configured = msgspec.json.decode(result.metadata.get(CONFIG) or b"{}", type=_Platform)
+        configured = bounded_json.decode_as(result.metadata.get(CONFIG) or b"{}", _Platform)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise invalid(f"failed to parse the platforms of the result: {error}") from error
     if result.HasField("refs"):

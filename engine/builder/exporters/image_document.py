@@ -12,9 +12,11 @@ import msgspec
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID
+from engine.aggregates.values.image.manifest import match_config_keys
 from engine.builder.documents.cache_format import FIELD, OLD_FIELDS
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat import json_matching
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 
 COMMENT = "buildkit.exporter.image.v0"
@@ -76,8 +78,9 @@ def with_layers(
 
 def _decoded(config: bytes) -> dict[str, Any]:
     try:
-        bounded_json.decode_as(config, _Dated)
-        return dict(msgspec.json.decode(config))
+        document = bounded_json.decode(config)
+        json_matching.convert(document, _Dated)
+        return match_config_keys(document or {})
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"invalid image configuration: {error}") from error
 

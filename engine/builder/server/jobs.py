@@ -41,6 +41,7 @@ from engine.formats.llb.graph import Graph
 from engine.formats.llb.operations import Platform
 from engine.lib.clock import Clock
 from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.gocompat import json_matching
 from engine.lib.rpc.grpc import Status
 from engine.lib.rpc.messages import sorted_dict, to_value
 from engine.lib.rpc.proto import buildkit_pb2 as pb
@@ -241,7 +242,9 @@ NewJob = Callable[[pb.SolveRequest], Job]
 def _attestation(declaration: pb.Attestation, name: str, body: bytes) -> Attestation:
     try:
         if declaration.kind == BUNDLE:
-            statement = msgspec.json.decode(body, type=_Statement)
+            # The predicate is passed on as its bytes, so only the statement's own keys are matched.
+            fields = json_matching.fold(msgspec.json.decode(body, type=dict[str, msgspec.Raw]), _Statement)
+            statement = msgspec.json.decode(msgspec.json.encode(fields), type=_Statement)
         else:
             statement = _Statement(declaration.predicate_type, msgspec.json.decode(body or b"null", type=msgspec.Raw))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

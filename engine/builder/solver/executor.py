@@ -18,10 +18,9 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.aggregates.values.ids import Digest
-from collections.abc import Mapping
-from engine.builder.documents.redaction import has_possible_secret
 from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
+from engine.builder.documents.redaction import has_possible_secret
 from engine.builder.session.sessions import Sessions
 from engine.builder.solver.processes import OnOutput, StepProcess, StepProcesses, generated_files
 from engine.builder.solver.slots import OnWait, StepSlots

@@ -9,12 +9,32 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from engine.aggregates.values.image.manifest import match_config_keys
 from engine.formats import bolt
 from engine.lib.files import is_file
-from engine.lib.gocompat import regexp
+from engine.lib.gocompat import json_matching, regexp
 
 _NAMESPACE = b"v1", b"moby"
 _ATTESTATION = "vnd.docker.reference.type"
+
+
+class _Descriptor(msgspec.Struct):
+    digest: str
+    annotations: dict[str, str] = {}
+
+
+class _Manifest(msgspec.Struct):
+    """The references in a manifest or an index."""
+
+    manifests: tuple[_Descriptor, ...] = ()
+    config: _Descriptor | None = None
+    layers: tuple[_Descriptor, ...] = ()
+
+
+def _manifest_in(blob: Path) -> dict[str, Any]:
+    return dict(json_matching.fold(json_matching.parse(blob.read_bytes()), _Manifest))
 
 
 class ContainerdRoot:
@@ -62,14 +82,14 @@ class ContainerdRoot:
         """Return the configuration of one platform of an image that has all its layers."""
         if (blob := self.complete_config(image_id)) is None:
             raise ValueError("some of its layers are missing in containerd's store: pull it again in Ishmael")
-        return dict(json.loads(blob.read_bytes()))
+        return match_config_keys(json_matching.parse(blob.read_bytes()))
 
     def complete_config(self, digest: str) -> Path | None:
         """Return the blob for `config`, if any. A pull may skip the blob of a layer that is unpacked already."""
         pending = [digest]
         while pending:
             if is_file(blob := self._blob(pending.pop(0))):
-                document = json.loads(blob.read_bytes())
+                document = _manifest_in(blob)
                 entries = document.get("manifests") or ()
                 pending += [
                     entry["digest"] for entry in entries if _ATTESTATION not in (entry.get("annotations") or ())
@@ -99,7 +119,7 @@ class ContainerdRoot:
             if digest not in seen and is_file(blob := self._blob(digest)):
                 seen.add(digest)
                 yield f"blobs/sha256/{blob.name}", blob
-                document = json.loads(blob.read_bytes()) if is_manifest else {}
+                document = _manifest_in(blob) if is_manifest else {}
                 pending += [(entry["digest"], True) for entry in document.get("manifests") or ()]
                 blobs = document.get("config"), *(document.get("layers") or ())
                 pending += [(entry["digest"], False) for entry in blobs if entry]
@@ -107,7 +127,7 @@ class ContainerdRoot:
     def image_with(self, manifest: str) -> str:
         """Return the id of an image whose index has this manifest, or "". Each build makes a new index."""
         for image_id in self.images():
-            index = json.loads(blob.read_bytes()) if is_file(blob := self._blob(image_id)) else {}
+            index = _manifest_in(blob) if is_file(blob := self._blob(image_id)) else {}
             if manifest in (image_id, *(entry["digest"] for entry in index.get("manifests") or ())):
                 return image_id
         return ""

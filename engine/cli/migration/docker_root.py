@@ -19,11 +19,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from engine.aggregates.values.image.manifest import match_config_keys
 from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.storage.tree.overlay_view import is_metacopy, path_below
 from engine.formats import bolt
 from engine.lib.files import is_directory, is_file, is_link, names_in
+from engine.lib.gocompat import json_matching
 
 Document = dict[str, Any]
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, EOFError, zlib.error)
@@ -119,7 +121,7 @@ class DockerRoot:
 
     def _is_same_image(self, classic_id: str, containerd_id: str) -> bool:
         try:
-            return bool(json.loads(self._classic_config(classic_id)) == self._containerd.config(containerd_id))
+            return bool(_parsed_config(self._classic_config(classic_id)) == self._containerd.config(containerd_id))
         except UNREADABLE:  # The import of that image reports it.
             return False
 
@@ -154,7 +156,7 @@ class DockerRoot:
         if image_id in self._containerd.images():
             config = self._containerd.config(image_id)
         else:
-            config = json.loads(self._classic_config(image_id))
+            config = _parsed_config(self._classic_config(image_id))
             for layer, trees in self._layers(config):
                 list(_parts(layer, trees))
         config |= {"rootfs": {"type": "layers", "diff_ids": []}, "history": [], "comment": image_id}
@@ -166,7 +168,9 @@ class DockerRoot:
 
     def _classic_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         config = self._classic_config(image_id)
-        layers = {f"{layer.name}/layer.tar": _parts(layer, trees) for layer, trees in self._layers(json.loads(config))}
+        layers = {
+            f"{layer.name}/layer.tar": _parts(layer, trees) for layer, trees in self._layers(_parsed_config(config))
+        }
         for name, parts in layers.items():
             yield from _tar_member(name, list(parts))
         yield from _config_and_manifest(config, tags, list(layers))
@@ -300,6 +304,10 @@ def _local_options(record: Document, file: Path) -> dict[str, str] | None:
         option: value for option, value in (record.get("Options") or {}).items() if option not in keys or not value
     }
     return others | {option: stored[key] for option, key in keys.items() if stored.get(key)} or None
+
+
+def _parsed_config(blob: bytes) -> Document:
+    return match_config_keys(json_matching.parse(blob))
 
 
 def _config_and_manifest(config: bytes, tags: list[str], layers: list[str]) -> Iterator[bytes]:

@@ -14,7 +14,7 @@ import trio
 from engine.drivers.interfaces.plugins import Answer, Plugin, PluginRefused
 from engine.drivers.plugins.sockets import pinned
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.gocompat.json_matching import fold
+from engine.lib.gocompat import json_matching
 from engine.lib.sockets.http_backend import NetworkBackend
 
 MEDIA_TYPE = b"application/vnd.docker.plugins.v1.2+json"
@@ -106,7 +106,7 @@ def decode[A: Answer](method: str, status: int, body: bytes, answer_type: type[A
     kind = ErrorKind.NOT_IMPLEMENTED if status == 404 else ErrorKind.SYSTEM
     quoted = f"status {status}" if answer_type.IS_SECRET else text
     try:
-        answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, answer_type), answer_type)
+        answer = json_matching.convert(json_matching.parse(text) or {}, answer_type)
     except (msgspec.MsgspecError, RecursionError) as error:
         if status == 200:
             message = f"invalid response: {error}"

@@ -10,8 +10,7 @@ from pathlib import Path
 import msgspec
 
 from engine.lib.errors import DriverError
-from engine.lib.gocompat import regexp
-from engine.lib.gocompat.json_matching import fold
+from engine.lib.gocompat import json_matching, regexp
 from engine.lib.tls.contexts import client_context
 
 _NAME = regexp.compile(r"[\w][\w.-]{0,200}")
@@ -49,7 +48,7 @@ def discover(name: str, folders: Iterable[str]) -> tuple[str, ssl.SSLContext | N
 def _read(path: Path) -> tuple[str, ssl.SSLContext | None]:
     with path.open() as file:
         text = file.read(FILE_BYTES_MAX).strip()
-    spec = _Spec(text) if path.suffix == ".spec" else msgspec.convert(fold(msgspec.json.decode(text), _Spec), _Spec)
+    spec = _Spec(text) if path.suffix == ".spec" else json_matching.decode(text, _Spec)
     scheme, _, rest = spec.addr.partition("://")
     if scheme not in ("unix", "tcp", "http", "https"):
         raise ValueError("unknown protocol")

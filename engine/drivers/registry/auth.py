@@ -17,6 +17,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values import bounded_json
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.challenges import Challenge, challenges
 from engine.drivers.registry.errors import refusal, refusal_by_other_host
@@ -179,7 +180,7 @@ class Tokens:
         if response.status_code != 200:
             raise _token_refused(response, body, realm)
         try:
-            return msgspec.json.decode(body, type=TokenAnswer)
+            return bounded_json.decode_as(body, TokenAnswer)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DriverError("registry", "unable to decode token response") from error
 

@@ -43,6 +43,10 @@ _TAGS_BYTES_MAX = 16 << 20
 _TAG_PAGES_MAX = 1000
 
 
+class _TagList(msgspec.Struct, frozen=True):
+    tags: tuple[str, ...] = ()
+
+
 class RegistryClient:
     """Implements `Registry`. Use it with `async with`, or call `aclose`."""
 
@@ -169,8 +173,8 @@ class RegistryClient:
             response, body = await self._session.read_with_retries(request, bytes_left)
             bytes_left -= len(body)
             try:
-                tags += msgspec.convert(bounded_json.decode(body).get("tags") or [], type=list[str])
-            except (*UNREADABLE, AttributeError) as error:
+                tags += bounded_json.decode_as(body, _TagList).tags
+            except UNREADABLE as error:
                 raise DriverError("list tags", f"the registry's list of tags is invalid: {error}") from error
             if len(tags) > bounded_json.VALUES_MAX:
                 raise DriverError("list tags", f"the repository has more than {bounded_json.VALUES_MAX} tags")

@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 import ssl
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
 import httpx
@@ -16,6 +17,7 @@ import msgspec
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.registry.challenges import challenges
 from engine.lib.errors import AuthenticationError, DriverError, ErrorKind, PullDeniedError
+from engine.lib.gocompat import json_matching
 from engine.lib.sockets.http_transport import TunnelRefusedError
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -173,15 +175,13 @@ def _bearer_error(response: httpx.Response) -> tuple[str, str] | None:
 def _first_error(body: bytes) -> tuple[str, str]:
     """Return code and message of the first error in a distribution error body, or a token server's `details`."""
     try:
-        document = msgspec.json.decode(body)
-        first = {key.lower(): value for key, value in document["errors"][0].items()}  # Go ignores the case of keys.
-        return str(first.get("code") or ""), str(first.get("message") or "")
-    except (*UNREADABLE, KeyError, IndexError, TypeError, AttributeError):
-        pass
-    try:
-        details = msgspec.json.decode(body).get("details")
+        document = json_matching.match_keys(json_matching.parse(body), "errors", "details")
     except (*UNREADABLE, AttributeError):
         return "", ""
+    with suppress(KeyError, IndexError, TypeError, AttributeError):
+        first = json_matching.match_keys(document["errors"][0], "code", "message")
+        return str(first.get("code") or ""), str(first.get("message") or "")
+    details = document.get("details")
     return ("UNAUTHORIZED", str(details)) if details else ("", "")
 
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import msgspec
 
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat import json_matching
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "s390x": "s390x", "ppc64le": "ppc64le"}
 _NATIVE = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64", "armv7l": "SCMP_ARCH_ARM"}
@@ -23,6 +24,10 @@ _REFUSED_WHEN_NESTING = (
     "settimeofday", "stime", "syslog",
 )  # fmt: skip
 """Calls that Docker's profile allows for some capability, and that no engine in a container needs."""
+NO_FILTER = (
+    'The seccomp profile has neither "defaultAction" nor "syscalls", so no system call is filtered. '
+    "Correct the profile, or use the value unconfined if you want no filter."
+)
 
 
 class _Argument(msgspec.Struct, rename="camel"):
@@ -54,7 +59,7 @@ class _Architecture(msgspec.Struct, rename="camel"):
 
 
 class _Profile(msgspec.Struct, rename="camel"):
-    """The structure of a profile, used only for validation: the JSON itself is passed on."""
+    """The structure of a profile, which gives its keys their usual spelling. The JSON itself is passed on."""
 
     default_action: str = ""
     default_errno_ret: int | None = None
@@ -71,10 +76,9 @@ def load(text: bytes | str) -> Mapping[str, object] | None:
         Rejected: INVALID, with moby's message.
     """
     try:
-        document = msgspec.json.decode(text)
+        parsed = json_matching.parse(text)
+        document = parsed and json_matching.fold(parsed, _Profile)
         profile = msgspec.convert(document, _Profile)
-    except msgspec.ValidationError as error:
-        raise _invalid(f"decoding seccomp profile failed: {error}") from error
     except (msgspec.DecodeError, RecursionError) as error:
         raise _invalid(f"decoding seccomp profile failed: {error}") from error
     rules = profile.syscalls or []
@@ -98,6 +102,16 @@ def load(text: bytes | str) -> Mapping[str, object] | None:
             if condition is not None and condition.min_kernel:
                 _version(condition.min_kernel)
     return dict(document)
+
+
+def option_warnings(option: str) -> tuple[str, ...]:
+    """Return a warning if the value of `--security-opt seccomp=` is a profile that gives no filter."""
+    if not option or option in ("unconfined", "builtin"):
+        return ()
+    try:
+        return (NO_FILTER,) if load(option) is None else ()
+    except Rejected:
+        return ()  # As in moby, the start fails with this error.
 
 
 def _invalid(message: str) -> Rejected:

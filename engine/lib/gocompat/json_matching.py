@@ -1,13 +1,19 @@
-"""Matches decoded JSON with a Struct as Go's decoder does: keys in any case, and `null` as a zero value. Pure."""
+"""Reads JSON as Go's decoder does: keys in any case, and `null` as a zero value. Pure.
+
+Every document that dockerd reads with encoding/json goes through this module, because a key that only dockerd
+recognises is a setting that is silently lost. tests/architecture/rules/test_json_readers.py enforces that.
+"""
 
 import functools
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Union
 
 import msgspec
 import msgspec.inspect
+
+from engine.lib.gocompat.unicode import without_lone_surrogates
 
 _STRING_OR_LIST = frozenset({"Cmd", "Entrypoint", "CapAdd", "CapDrop"})
 """Fields for which Go's strslice also accepts a plain string."""
@@ -20,8 +26,47 @@ class Field(NamedTuple):
     type: Any
 
 
+def parse(document: bytes | str) -> Any:
+    """Decode JSON to plain values. Invalid UTF-8 and lone surrogates become U+FFFD.
+
+    Raises msgspec.DecodeError or RecursionError.
+    """
+    text = document if isinstance(document, str) else document.decode(errors="replace")
+    return msgspec.json.decode(without_lone_surrogates(text))
+
+
+def decode[T](document: bytes | str, target_type: type[T]) -> T:
+    """Decode JSON to a type. Raises msgspec.DecodeError or RecursionError."""
+    return convert(parse(document), target_type)
+
+
+def convert[T](value: Any, target_type: type[T]) -> T:
+    """Convert plain values to a type. Raises msgspec.ValidationError."""
+    return msgspec.convert(fold(value, target_type), target_type)
+
+
+def match_keys(value: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    """Return an object in which each key that matches one of `names` has that spelling.
+
+    This is for objects that are passed on, or whose values have several forms: other keys and inner objects stay as
+    they are. Of two spellings the last one counts, unless it is `null`.
+    """
+    spellings = {folded_key(name): name for name in names}
+    matched: dict[str, Any] = {}
+    for key, inner in value.items():
+        name = spellings.get(folded_key(key), key)
+        if inner is not None or name not in matched:
+            matched[name] = inner
+    return matched
+
+
+def folded_key(key: str) -> str:
+    """Return a form of a key that is equal for all spellings that Go matches."""
+    return key.lower().replace("ſ", "s")  # Go also folds the long s
+
+
 def fold(value: Any, target_type: Any) -> Any:
-    """Rename keys to the fields of `target_type`, and remove unknown keys from Structs.
+    """Rename keys to the fields of `target_type`, and remove unknown keys from Structs that do not forbid them.
 
     A field that is `null` is removed too. In a list or a map, `null` becomes the zero value of the items' type.
     """
@@ -60,6 +105,8 @@ def _fold_struct(value: dict[str, Any], struct: type[msgspec.Struct]) -> dict[st
     folded: dict[str, Any] = {}
     for key, inner in value.items():
         field = struct_field(struct, key)
+        if field is None and struct.__struct_config__.forbid_unknown_fields:
+            folded[key] = inner
         if field is None or inner is None:
             continue
         if field.name in _STRING_OR_LIST and isinstance(inner, str):
@@ -79,7 +126,7 @@ def item_type(annotation: Any) -> Any:
     annotation = _without_none(annotation)
     if typing.get_origin(annotation) in (Mapping, dict):
         return typing.get_args(annotation)[1]
-    return typing.get_args(annotation)[0] if typing.get_origin(annotation) in (tuple, list) else None
+    return typing.get_args(annotation)[0] if typing.get_origin(annotation) in (tuple, list, Sequence) else None
 
 
 def _fixed_length(annotation: Any) -> int:
@@ -92,7 +139,7 @@ def _fixed_length(annotation: Any) -> int:
 def struct_field(struct: type[msgspec.Struct], key: str) -> Field | None:
     """Return the field that a key of a JSON object sets."""
     fields = _fields(struct)
-    return fields.get(key) or fields.get(key.lower().replace("ſ", "s"))  # Go also folds the long s
+    return fields.get(key) or fields.get(folded_key(str(key)))  # YAML has keys of other types
 
 
 @functools.cache

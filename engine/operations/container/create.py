@@ -22,6 +22,7 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.secrets import split_config
+from engine.aggregates.values.container.security import security_option
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, short
 from engine.aggregates.values.image.platform import fallbacks
@@ -32,6 +33,7 @@ from engine.drivers.interfaces.plugins import LOG, PluginReader, exists
 from engine.eventlog.network_secrets import encrypt_attachment
 from engine.eventlog.store import StateStore
 from engine.eventlog.vault import Vault
+from engine.formats.oci import seccomp
 from engine.lib.errors import DriverError, NameInUseError, Rejected
 from engine.operations.container.new_mounts import NewMounts
 from engine.operations.swarm.access import SwarmAccess
@@ -256,7 +258,8 @@ class CreateOperations:
         state = store.container(container_id)
         about_ids = default_range_warnings(request.host, state.host, state.mounts)
         about_networks = await self._network_warnings(container_id)
-        return replace(created, warnings=(*created.warnings, *about_ids, *about_networks))
+        about_seccomp = seccomp.option_warnings(security_option(state.host, "seccomp"))
+        return replace(created, warnings=(*created.warnings, *about_ids, *about_networks, *about_seccomp))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:
         """Warn of user-defined networks that are cut off. The API has no warnings in its answer to a start."""

@@ -15,6 +15,7 @@ import trio
 from engine.aggregates.values.swarm.cluster import NodeID, Role, SwarmID
 from engine.drivers.interfaces.peers import Credentials, PeerGone, PeerNetwork
 from engine.lib.errors import DriverError
+from engine.lib.gocompat import json_matching
 from engine.planning.swarm.membership import ca_address, join_address
 from engine.raft.peers import certificates
 from engine.raft.peers.certificates import ROLE_NAMES, InvalidCertificateError, Root
@@ -73,7 +74,7 @@ class ExternalSigner:
             failure = "it does not answer"
             try:
                 with trio.move_on_after(ANSWER_S):
-                    reply = msgspec.json.decode(await self._post(url, body), type=_Reply)
+                    reply = json_matching.decode(await self._post(url, body), _Reply)
                     if reply.result is not None:
                         return certificates.checked_reply(reply.result.certificate, request, self._root)
                     failure = f"it refuses: {reply.errors[0].message[:200] if reply.errors else 'without a reason'}"

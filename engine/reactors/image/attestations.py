@@ -1,12 +1,13 @@
 """The attestations of an image: pulls them with their index, and reads their in-toto statements."""
 
-from collections.abc import AsyncGenerator, Collection, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from typing import cast
 
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import Digest, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.manifest import IndexEntry, Manifest, parse_manifest
@@ -123,7 +124,9 @@ async def read_statements(
     stored = next((manifest for entry, manifest in attachments if entry.subject == resolved.digest), None)
     if stored is None:
         return []
-    manifest = _decode(await blobs.read(stored.descriptor.digest), _Manifest)
+    manifest_body = await blobs.read(stored.descriptor.digest)
+    with _as_invalid():
+        manifest = bounded_json.decode_as(manifest_body, _Manifest)
     statements: list[dict[str, object]] = []
     total_bytes = 0
     for layer in manifest.layers:
@@ -136,13 +139,15 @@ async def read_statements(
             total_bytes += len(body)
             if total_bytes > STATEMENT_BYTES_MAX:
                 raise Rejected(Reason.INVALID, "the statements are too large for one response: choose a type")
-            statement["Statement"] = _decode(body, msgspec.Raw)
+            with _as_invalid():
+                statement["Statement"] = msgspec.json.decode(body, type=msgspec.Raw)
         statements.append(statement)
     return statements
 
 
-def _decode[T](body: bytes, kind: type[T]) -> T:
+@contextmanager
+def _as_invalid() -> Iterator[None]:
     try:
-        return msgspec.json.decode(body, type=kind)
+        yield
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:  # an archive may bring any bytes
         raise Rejected(Reason.INVALID, f"the image has an invalid attestation: {error}") from error

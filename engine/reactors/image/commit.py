@@ -25,10 +25,11 @@ from engine.aggregates.values.ids import DiffID, Digest, ImageID
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, descriptor_of
 from engine.aggregates.values.image.layers import chain_id
-from engine.aggregates.values.image.manifest import parse_image_config
+from engine.aggregates.values.image.manifest import match_config_keys, parse_image_config
 from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, most_relevant_error
+from engine.lib.gocompat import json_matching
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 from engine.projections.images import Resolved
 from engine.reactors.image.content.holds import Hold
@@ -146,7 +147,7 @@ class ImageCommitter:
     ) -> ImageID:
         parent_id = parent.image.image_id
         await hold.add((Digest(parent_id), *(layer.blob.digest for layer in parent.layers)), parent.image.chain)
-        inherited = msgspec.json.decode(await self._blobs.read(Digest(parent_id)))
+        inherited = match_config_keys(json_matching.parse(await self._blobs.read(Digest(parent_id))))
         await self._rootfs.prepare(
             state.container_id,
             state.layers,

@@ -37,8 +37,7 @@ from engine.aggregates.values.image.descriptor import (
 from engine.aggregates.values.image.platform import Platform, entry_rank, fallbacks
 from engine.aggregates.values.image.target import Entry, StoredIndex, StoredManifest
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat import regexp
-from engine.lib.gocompat.json_matching import fold
+from engine.lib.gocompat import json_matching, regexp
 
 CONFIG_BYTES_MAX = 8 << 20
 MANIFEST_BYTES_MAX = 4 << 20
@@ -61,7 +60,12 @@ _OCI_NAMES = {
 _OCI_ONLY = frozenset({*_OCI_NAMES.values(), DOCKER_LAYER_ZSTD})
 
 _LAYER_TYPE_PREFIXES = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
-_CONTENT_FIELDS = frozenset({"config", "layers", "manifests", "digest"})
+_MANIFEST_FIELDS = ("schemaVersion", "mediaType", "config", "layers", "manifests", "annotations")
+_DESCRIPTOR_FIELDS = ("mediaType", "digest", "size", "platform", "annotations")
+_CONFIG_FIELDS = (
+    "architecture", "os", "os.version", "os.features", "variant", "created", "author", "docker_version", "rootfs",
+    "history",
+)  # fmt: skip
 
 _RFC3339 = regexp.compile(
     r"(?P<seconds>\d{4}-\d{2}-\d{2}[Tt]\d{2}:\d{2}:\d{2})(?:\.(?P<fraction>\d{1,9}))?(?P<zone>[Zz]|[+-]\d{2}:\d{2})"
@@ -193,8 +197,7 @@ def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
     """
     if len(body) > MANIFEST_BYTES_MAX:
         raise Rejected(Reason.INVALID, f"manifest is larger than {MANIFEST_BYTES_MAX} bytes")
-    document = _unambiguous_object(body, "manifest")
-    _check_spelling(document)
+    document = _matched(_unambiguous_object(body, "manifest"), *_MANIFEST_FIELDS)
     kind = _kind(document, media_type)
     if kind in INDEXES:
         return ImageIndex(media_type=kind, entries=tuple(_entry(item) for item in _list(document, "manifests")))
@@ -209,14 +212,14 @@ def index_entries(body: bytes) -> tuple[Mapping[str, object], ...]:
     Optional fields such as `annotations` are kept. If one has a wrong type, that entry loses all its optional fields.
     Raises Rejected(INVALID).
     """
-    return tuple(map(_well_typed_entry, _list(_json_object(body, "manifest"), "manifests")))
+    return tuple(map(_well_typed_entry, _list(_matched(_json_object(body, "manifest"), "manifests"), "manifests")))
 
 
 def _well_typed_entry(raw: object) -> Mapping[str, object]:
     """Drop the optional fields if one has a wrong type, for which a client would refuse the whole list of images."""
     required = descriptor(_descriptor(raw))
     try:
-        optional: dict[str, object] = msgspec.to_builtins(msgspec.convert(raw, _OptionalFields))
+        optional: dict[str, object] = msgspec.to_builtins(json_matching.convert(raw, _OptionalFields))
     except msgspec.ValidationError:
         return required
     return required | optional
@@ -274,7 +277,7 @@ def parse_image_config(body: bytes) -> ImageConfig:
     """Parse an image configuration. Raises Rejected(INVALID), also for the configuration of an artifact."""
     if len(body) > CONFIG_BYTES_MAX:
         raise Rejected(Reason.INVALID, f"invalid image configuration: it is larger than {CONFIG_BYTES_MAX} bytes")
-    document = _unambiguous_object(body, "image configuration")
+    document = match_config_keys(_unambiguous_object(body, "image configuration"))
     # Some build tools name no system. moby takes the host's then (image.OperatingSystem).
     rootfs = document.get("rootfs")
     system = document.get("os") or "linux"
@@ -295,10 +298,24 @@ def parse_image_config(body: bytes) -> ImageConfig:
             docker_version=_text(document, "docker_version"),
             config=_container_config(document),
             diff_ids=diff_ids,
-            history=msgspec.convert([_without_nulls(step) for step in history], type=tuple[HistoryEntry, ...]),
+            history=json_matching.convert(history, tuple[HistoryEntry, ...]),
         )
     except (msgspec.ValidationError, TypeError, AttributeError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"invalid image configuration: {error}") from error
+
+
+def match_config_keys(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a decoded image configuration whose keys have their usual spelling, except those of `config`."""
+    matched = json_matching.match_keys(document, *_CONFIG_FIELDS)
+    if isinstance(rootfs := matched.get("rootfs"), dict):
+        matched["rootfs"] = json_matching.match_keys(rootfs, "type", "diff_ids")
+    if isinstance(history := matched.get("history"), list):
+        names = HistoryEntry.__struct_encode_fields__
+        steps: list[object] = [{} if step is None else step for step in history]
+        matched["history"] = [
+            json_matching.match_keys(step, *names) if isinstance(step, dict) else step for step in steps
+        ]
+    return matched
 
 
 def layer_history(config: ImageConfig) -> tuple[tuple[HistoryEntry, DiffID | None], ...]:
@@ -346,20 +363,27 @@ def check_layer_types(manifest: Manifest) -> None:
             raise Rejected(Reason.INVALID, f"unsupported media type {layer.media_type} of layer {layer.digest}")
 
 
-def _check_spelling(fields: Mapping[str, object]) -> None:
-    """Go ignores the case of a field's name, so Docker would find other content in `Layers` than is checked here."""
-    for name in fields:
-        if name not in _CONTENT_FIELDS and name.casefold() in _CONTENT_FIELDS:
-            raise Rejected(Reason.INVALID, f"ambiguous manifest: its field {name} can be read as {name.casefold()}")
+def _matched(fields: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    """Give the keys of a manifest's object the spelling of `names`.
+
+    Two spellings with different values are refused: Go merges them, and other readers see only one of them.
+    """
+    matched = json_matching.match_keys(fields, *names)
+    if len(matched) < len(fields):
+        for key, value in fields.items():
+            (name,) = json_matching.match_keys({key: value}, *names)
+            if matched[name] != value:
+                raise Rejected(Reason.INVALID, f"ambiguous manifest: it has its field {name} in two spellings")
+    return matched
 
 
 def _container_config(document: Mapping[str, Any]) -> ContainerConfig:
     """Read the field `config` as Go does: names in any case, and later values on top of earlier ones."""
     config: dict[str, Any] = {}
     for name, raw in document.items():
-        if name.lower() == "config" and raw is not None:
+        if json_matching.folded_key(name) == "config" and raw is not None:
             _check_numbers(raw)
-            config |= fold(_without_nulls(raw), ContainerConfig)
+            config |= json_matching.fold(_without_nulls(raw), ContainerConfig)
     if isinstance(config.get("Shell"), str):
         config["Shell"] = [config["Shell"]]  # Docker's strslice accepts a single string as a list of one.
     return msgspec.convert(config, type=ContainerConfig)
@@ -426,7 +450,7 @@ def _list(document: Mapping[str, object], name: str) -> Sequence[Any]:
 def _descriptor(raw: object) -> Descriptor:
     if not isinstance(raw, dict):
         raise Rejected(Reason.INVALID, "invalid manifest: a descriptor is missing")
-    _check_spelling(raw)
+    raw = _matched(raw, *_DESCRIPTOR_FIELDS)
     size = raw.get("size")
     if type(size) is not int or not 0 <= size <= INT64_MAX:
         raise Rejected(Reason.INVALID, "invalid manifest: a descriptor has no size")
@@ -438,9 +462,10 @@ def _descriptor(raw: object) -> Descriptor:
 
 def _entry(raw: Any) -> IndexEntry:
     descriptor = _descriptor(raw)
-    fields = raw.get("platform")
+    raw = _matched(raw, *_DESCRIPTOR_FIELDS)
+    fields = _matched(raw["platform"], "os", "architecture", "variant") if isinstance(raw.get("platform"), dict) else {}
     platform = None
-    if isinstance(fields, dict) and fields.get("architecture") and fields.get("os"):
+    if fields.get("architecture") and fields.get("os"):
         platform = Platform(
             os=_text(fields, "os"), architecture=_text(fields, "architecture"), variant=_text(fields, "variant")
         )

@@ -19,8 +19,7 @@ from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.builder.loader import BuilderLoader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat import timestamps
-from engine.lib.gocompat.unicode import without_lone_surrogates
+from engine.lib.gocompat import json_matching, timestamps
 from engine.operations.prune import is_dry_run, matches_label_filters, record_prune
 from engine.planning.builder.cache_policy import AGES, Prune, terms_of
 from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
@@ -37,8 +36,8 @@ _DEFAULT_NETWORKS = frozenset({"", "default", "bridge"})
 
 class _Ulimit(msgspec.Struct, frozen=True):
     name: str = msgspec.field(name="Name")
-    soft: int = msgspec.field(name="Soft")
-    hard: int = msgspec.field(name="Hard")
+    soft: int = msgspec.field(name="Soft", default=0)
+    hard: int = msgspec.field(name="Hard", default=0)
 
 
 def blueprint(
@@ -212,7 +211,6 @@ def _json[T](query: Query, name: str, kind: type[T], description: str) -> T:
     """Decode a JSON parameter; an empty value of its type if it is missing or null."""
     text = query.text(name)
     try:
-        value = msgspec.json.decode(without_lone_surrogates(text) or "null", type=kind | None)
+        return json_matching.decode(text or "null", kind)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"error reading {description}: {error}") from error
-    return value or kind()

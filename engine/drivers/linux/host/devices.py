@@ -14,6 +14,7 @@ from engine.drivers.linux.host import listing, user_paths
 from engine.formats.oci.cdi import Specification
 from engine.formats.oci.resources import DeviceNode
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.gocompat import json_matching
 
 SKIPPED = frozenset({"pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev", "hugepages"})
 """Entries of /dev that are not devices of the host. Source: opencontainers/runc libcontainer/devices."""
@@ -116,8 +117,8 @@ def _specifications(folders: Sequence[str]) -> tuple[list[Specification], list[s
             if path.suffix in (".json", ".yaml") and path.is_file():
                 with path.open("rb") as file:
                     text = file.read(SPECIFICATION_BYTES_MAX)
-                document = msgspec.json.decode(text) if path.suffix == ".json" else msgspec.yaml.decode(text)
-                specifications.append(msgspec.convert(document, Specification))
+                document = json_matching.parse(text) if path.suffix == ".json" else msgspec.yaml.decode(text)
+                specifications.append(json_matching.convert(document, Specification))
         except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
             problems.append(f"the CDI specification {path} is not used: {error}")
     return specifications, problems

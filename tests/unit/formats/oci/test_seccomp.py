@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from engine.formats.oci.seccomp import for_process, load
+from engine.formats.oci.seccomp import NO_FILTER, for_process, load, option_warnings
 from engine.lib.errors import Reason, Rejected
 
 ARCHITECTURES = [
@@ -118,3 +118,14 @@ def test_notifications_are_refused() -> None:
     with pytest.raises(Rejected, match="SCMP_ACT_NOTIFY is not implemented") as caught:
         load('{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"name": "mkdir", "action": "SCMP_ACT_NOTIFY"}]}')
     assert caught.value.reason is Reason.NOT_IMPLEMENTED
+
+
+@pytest.mark.parametrize("text", ["{}", '{"default_action": "SCMP_ACT_ERRNO"}', '{"spec": {"syscalls": []}}'])
+def test_a_profile_that_gives_no_filter_gets_a_warning(text: str) -> None:
+    assert load(text) is None
+    assert option_warnings(text) == (NO_FILTER,)
+
+
+@pytest.mark.parametrize("option", ["", "unconfined", "builtin", '{"DefaultAction": "SCMP_ACT_ERRNO"}', "invalid"])
+def test_other_options_get_no_warning(option: str) -> None:
+    assert option_warnings(option) == ()

@@ -30,6 +30,7 @@ from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.aggregates.values.image.target import StoredManifest
 from engine.drivers.linux.storage.tar.decompress import codec_by_magic
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat import json_matching
 
 _JSON_BYTES_MAX = 8 << 20
 _LINKS_MAX = 16
@@ -301,9 +302,10 @@ def _image_by_manifest(
 
 def _docker_images(archive: Archive, body: bytes) -> tuple[FoundImage, ...]:
     try:
-        entries = bounded_json.decode_as(body, list[dict[str, object]])
+        objects = bounded_json.decode_as(body, list[dict[str, object]])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise _invalid(f"invalid manifest.json: {error}") from error
+    entries = [json_matching.match_keys(fields, "Config", "RepoTags", "Layers") for fields in objects]
     _check_names([len(_list(entry, "RepoTags")) for entry in entries])
     return tuple(_docker_image(archive, entry) for entry in entries)
 
