@@ -24,6 +24,7 @@ LEDGERS = {
     "deployment",
     "disk",
     "drift",
+    "format",
     "id_ranges",
     "image_name",
     "import",

@@ -16,6 +16,7 @@ EXCEPTIONS = {
     f"{LINUX}.host.devices": (1, "it lists CDI's specifications"),
     f"{LINUX}.runtime.connection": (1, "it lists a folder of the exec root"),
     f"{LINUX}.volume.folders": (1, "it only asks whether a bind's source is empty"),
+    f"{LINUX}.volume.host_paths": (1, "it only asks whether a bind's source is empty"),
     f"{LINUX}.runtime.users": (1, "it lists a layer"),
 }
 """The number of listings in a module, and why they are safe."""

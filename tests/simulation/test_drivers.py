@@ -1,6 +1,7 @@
 """The simulated drivers implement the ports completely, so a change of a port fails here and not in a simulation."""
 
 import inspect
+from annotationlib import Format
 from random import Random
 from typing import Any, get_type_hints
 
@@ -31,16 +32,19 @@ NOT_ASKED_FOR = {
 }
 
 
+def parameters(function: Any) -> list[str]:
+    return list(inspect.signature(function, annotation_format=Format.STRING).parameters)
+
+
 @pytest.mark.parametrize("name", sorted({*Drivers.__struct_fields__} - {"begin", "let_go", *NOT_ASKED_FOR}))
 async def test_a_simulated_driver_has_all_methods_of_its_interface(name: str) -> None:
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(1), nursery, lambda: 1)
         driver: Any = getattr(simulated_drivers(machine, Gate(), Faults(Random(1))), name)
     late = {interface.__name__: interface for interface in (SwarmDrivers, NetworkPlugins, NriPlugins)}
-    port = get_type_hints(Drivers, localns=late)[name]
+    port = get_type_hints(Drivers, localns=late, format=Format.FORWARDREF)[name]
     for verb, definition in inspect.getmembers(port, inspect.isfunction):
         if verb.startswith("_"):
             continue
         implementation = getattr(type(driver), verb)
-        expected = inspect.signature(definition).parameters
-        assert list(inspect.signature(implementation).parameters) == list(expected), verb
+        assert parameters(implementation) == parameters(definition), verb

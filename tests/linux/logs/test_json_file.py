@@ -24,7 +24,10 @@ from engine.lib.clock import SystemClock
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.rfc3339 import fixed_time
 from tests.deadlines import PATIENCE
+from tests.linux.forking import FORKS_IN_PYTEST
 from tests.linux.logs.writers import file_writer
+
+pytestmark = FORKS_IN_PYTEST
 
 SECOND = 1_000_000_000
 START = 1_700_000_000 * SECOND

@@ -14,7 +14,10 @@ from engine.drivers.linux.logging.reading import FileLogs
 from engine.drivers.linux.supervisor.loop import Loop
 from engine.lib.clock import SystemClock
 from tests.deadlines import PATIENCE
+from tests.linux.forking import FORKS_IN_PYTEST
 from tests.linux.logs.writers import file_writer
+
+pytestmark = FORKS_IN_PYTEST
 
 SECOND = 1_000_000_000
 START = 1_700_000_000 * SECOND

@@ -13,8 +13,11 @@ from engine.drivers.linux.supervisor.logs import privileged
 from engine.drivers.linux.supervisor.logs.json_file import Encoder, escape, timestamp
 from engine.drivers.linux.supervisor.logs.lines import PARTIAL_SIZE, Lines
 from engine.drivers.linux.supervisor.loop import Loop
+from tests.linux.forking import FORKS_IN_PYTEST
 from tests.linux.logs.writers import file_writer
 from tests.support.cpu_time import cpu_time_s
+
+pytestmark = FORKS_IN_PYTEST
 
 NOW = 1_700_000_000_120_000_000
 

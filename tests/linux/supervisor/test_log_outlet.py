@@ -30,10 +30,13 @@ from engine.drivers.linux.supervisor.logs.outlet import LEAVE_S, Outlet
 from engine.drivers.linux.supervisor.logs.spool import Spool
 from engine.drivers.linux.supervisor.loop import Loop
 from tests.deadlines import DEADLINE_S
+from tests.linux.forking import FORKS_IN_PYTEST
 from tests.linux.logs.writers import served
 from tests.support.cpu_time import collector_paused
 from tests.support.parts.hostile_peers import key_updates, showing, slow_certificate
 from tests.support.servers.log_servers import certificate
+
+pytestmark = FORKS_IN_PYTEST
 
 TCP_REPAIR = 19
 ONCE: dict[str, Any] = {"wait_s": 1000.0, "wait_max_s": 1000.0}

@@ -179,7 +179,7 @@ class Connection:
         self._is_shut_down = False
         self._build = supervisor_build()
         self.extensions: tuple[str, ...] = wire.EXTENSIONS
-        """Those of the supervisor, which is this build's until another has answered."""
+        """The extensions that the supervisor knows. They are this build's until a supervisor has answered."""
         self.is_outdated = False
         """Whether the last supervisor that was connected is from another build."""
 
