@@ -152,8 +152,7 @@ class Build:
         """How many vertices it has started to solve; those that were withdrawn count again."""
         self.dependents: defaultdict[Digest, set[Digest]] = defaultdict(set)
         """For each vertex, those that use its result."""
-        self.keys: dict[Digest, str] = {}
-        """The keys of solved steps."""
+        self.keys: dict[Digest, str] = {}  # of solved steps
         self.selections: dict[Input, set[Selection]] = {}
         """The files that steps will read of each input, until their digests are computed."""
         self.contexts: Mapping[str, Tree] = {}
@@ -192,7 +191,6 @@ class Build:
         self.options: Mapping[str, str] = {}
         """The options of the frontend that the client has called."""
         self.running_frontends = 0
-        """How many frontend images are running."""
         self.graph_bytes = 0
         """The size of the graphs to which its bridges hold references."""
 
