@@ -76,6 +76,12 @@ def test_syslog_has_severities_facilities_and_tags_and_counts_bytes_over_tls() -
     assert message == b"%d %s" % (len(body), body)
 
 
+@pytest.mark.parametrize(("value", "verifies"), [("false", True), ("0", True), ("true", False), ("", False)])
+def test_syslog_skips_the_check_of_its_server_only_if_the_option_says_so(value: str, verifies: bool) -> None:
+    spec = plan("syslog", syslog_address="tcp+tls://log:6514", syslog_tls_skip_verify=value)
+    assert spec["server"]["tls"]["verify"] is verifies
+
+
 def test_gelf_is_one_json_message_a_line() -> None:
     messages = gelf.Gelf(plan("gelf", gelf_address="tcp://log:1", labels="tier"))
     (message,) = messages("stderr", [(b'say "<hi>"', None), (b"", None)], NOW)

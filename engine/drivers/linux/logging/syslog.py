@@ -14,6 +14,8 @@ LOCAL_PATHS = tuple(
     (kind, path) for kind in ("unixgram", "unix") for path in ("/dev/log", "/var/run/syslog", "/var/run/log")
 )
 """The paths of the host's own syslog, as in srslog."""
+_FALSE = ("0", "f", "false", "no", "off")
+"""moby skips the check for any value, also for these."""
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
@@ -21,7 +23,7 @@ def plan(log: LogSpec) -> dict[str, Any]:
     address = syslog_server(options.get("syslog-address", ""))
     files = {"ca": "syslog-tls-ca-cert", "cert": "syslog-tls-cert", "key": "syslog-tls-key"}
     security = {
-        "verify": "syslog-tls-skip-verify" not in options,  # whatever its value is, as in moby
+        "verify": options.get("syslog-tls-skip-verify", "false").lower() in _FALSE,
         # The copier has another working directory.
         **{kind: os.path.abspath(options[name]) for kind, name in files.items() if options.get(name)},
     }
