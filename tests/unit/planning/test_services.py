@@ -343,7 +343,7 @@ def test_a_node_on_which_a_service_fails_is_avoided(model: ModelSwarm) -> None:
 def test_an_update_respects_its_parallelism_and_delay(model: ModelSwarm) -> None:
     model.deploy(replicas=5)
     model.deploy(9, replicas=5, image="v2", UpdateConfig={"Parallelism": 2, "Delay": 10 * SECOND_NS})
-    for updated, state in ((2, "updating"), (4, "updating"), (5, "completed")):
+    for updated, state in ((2, "updating"), (4, "updating"), (5, "updating"), (5, "completed")):
         assert (model.images().count("v2"), model.web.update.state.value) == (updated, state)
         model.wait(10)
 
@@ -358,6 +358,14 @@ def test_an_update_keeps_its_delay_if_the_new_task_crashes_after_the_monitor_per
     assert model.images() == ["v1", "v1", "v2"]
     model.wait(2)
     assert model.images() == ["v1", "v2", "v2"]
+
+
+def test_the_last_task_of_an_update_is_watched_for_the_delay_if_that_is_longer(model: ModelSwarm) -> None:
+    model.deploy(replicas=1)
+    model.deploy(20, replicas=1, image="v2", UpdateConfig={"Delay": 30 * SECOND_NS, "FailureAction": "rollback"})
+    model.behaviour = lambda _task, spec: Phase.FAILED if spec.container.image == "v2" else Phase.RUNNING
+    model.wait()
+    assert (model.web.update.state.value, model.images()) == ("rollback_completed", ["v1"])
 
 
 def test_an_update_that_continues_after_failures_keeps_its_delay(model: ModelSwarm) -> None:

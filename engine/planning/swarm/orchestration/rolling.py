@@ -27,6 +27,12 @@ def _probation_ns(policy: UpdatePolicy) -> int:
     return min(PROBATION_NS, policy.monitor or MONITOR_NS) if policy.order == "start-first" else 0
 
 
+def _monitor_ns(policy: UpdatePolicy, *, is_last: bool) -> int:
+    """Return how long new tasks are watched. As in Docker, the last ones are watched for longer than the delay."""
+    monitor_ns = policy.monitor or MONITOR_NS
+    return policy.delay + SECOND_NS if is_last and policy.delay >= monitor_ns else monitor_ns
+
+
 def _rolls_back(service: ServiceState) -> bool:
     return service.update is not None and service.update.state is UpdateState.ROLLBACK_STARTED
 
@@ -66,7 +72,8 @@ def watch_update(draft: Draft) -> None:
     if not progress.is_active:
         return
     policy = _policy(service)
-    failed = [task for task in draft.tasks if _has_failed(draft, task, policy)]
+    monitor_ns = _monitor_ns(policy, is_last=set(_outdated_slots(draft)) <= set(progress.failed))
+    failed = [task for task in draft.tasks if _has_failed(draft, task, monitor_ns)]
     failed_slots = tuple(sorted({*progress.failed, *(task.slot for task in failed)}))
     progress = replace(progress, slots=progress.slots or len(_outdated_slots(draft)) or 1, failed=failed_slots)
     if (
@@ -106,8 +113,8 @@ def _is_new(draft: Draft, task: TaskState) -> bool:
     )
 
 
-def _has_failed(draft: Draft, task: TaskState, policy: UpdatePolicy) -> bool:
-    return task.has_ended and _is_new(draft, task) and draft.watched_ns(task) <= (policy.monitor or MONITOR_NS)
+def _has_failed(draft: Draft, task: TaskState, monitor_ns: int) -> bool:
+    return task.has_ended and _is_new(draft, task) and draft.watched_ns(task) <= monitor_ns
 
 
 def delays_update(draft: Draft, task: TaskState) -> bool:
@@ -137,7 +144,7 @@ def advance_update(draft: Draft) -> None:
     failed = frozenset(progress.failed)
     waiting = [slot for slot in _outdated_slots(draft) if slot not in failed]
     new = [task for task in draft.tasks if _is_new(draft, task) and task.origin.by_update]
-    pause_ns = max(policy.delay, _probation_ns(policy)) if waiting else policy.monitor or MONITOR_NS
+    pause_ns = max(policy.delay, _probation_ns(policy)) if waiting else _monitor_ns(policy, is_last=True)
     busy = sum(not (task.running_at and draft.has_waited(task.id, task.running_at, pause_ns)) for task in new)
     if waiting:
         busy += sum(delays_update(draft, task) for task in draft.tasks)
