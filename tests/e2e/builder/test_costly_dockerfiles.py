@@ -133,13 +133,13 @@ def test_a_dockerfile_cannot_take_the_engines_memory(engine: Engine, dockerfile:
     assert peak_bytes(engine) - before < 64 << 20
 
 
-def with_a_long_label(doublings: int) -> str:
-    return "FROM scratch\nARG a=a\n" + "ARG a=$a$a\n" * doublings + "LABEL x=$a\n"
+def with_a_long_variable(doublings: int) -> str:
+    return "FROM scratch\nARG a=a\n" + "ARG a=$a$a\n" * doublings + "ENV x=$a\n"
 
 
 @pytest.mark.slow
 def test_a_large_base_image_cannot_be_multiplied(engine: Engine) -> None:
-    context = layer_of({"Dockerfile": with_a_long_label(20).encode()})
+    context = layer_of({"Dockerfile": with_a_long_variable(20).encode()})
     assert b"Successfully tagged" in engine.request("POST", "/build?t=large", context)[1]
     stages = "".join(f"FROM --platform=linux({number})/amd64 large\n" for number in range(50))
     assert "the configurations of the base images exceed 16 MiB" in build(engine, stages)
@@ -150,7 +150,7 @@ def test_no_image_is_created_whose_configuration_cannot_be_read(engine: Engine) 
     container = engine.out("create", "busybox", "true")
     refused = engine.cli("commit", "-c", "ENV a=x", *["-c", "ENV a=$a$a"] * 23, container, check=False)
     assert "is larger than" in refused.stderr
-    assert "is larger than" in build(engine, with_a_long_label(22))
+    assert "is larger than" in build(engine, with_a_long_variable(22))
 
 
 @pytest.mark.slow
