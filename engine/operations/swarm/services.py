@@ -4,7 +4,7 @@ Source: moby daemon/cluster/services.go, tasks.go, filters.go.
 """
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Collection
 
 import msgspec
 import trio
@@ -16,11 +16,12 @@ from engine.aggregates.swarm.service import CreateService, RemoveService, RollBa
 from engine.aggregates.swarm.task import Phase, TaskState
 from engine.aggregates.swarm_catalog import SERVICE
 from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.values.container.secrets import split_config
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.labels import unknown_label_warnings
 from engine.aggregates.values.network import secrets
-from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
+from engine.aggregates.values.swarm.cluster import ENCRYPTS_ARGUMENTS_SINCE, ID_BYTES, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceID, ServiceSpec
 from engine.aggregates.values.volume.secrets import split_mounts
 from engine.drivers.interfaces.registry import Credentials
@@ -196,15 +197,11 @@ class ServiceOperations:
         return spec
 
     def _encrypted_revision(
-        self, spec: ServiceSpec, credentials: Credentials | None, earlier: Iterable[Revision] = ()
+        self, spec: ServiceSpec, credentials: Credentials | None, earlier: Collection[Revision] = ()
     ) -> Revision:
         """Move the spec's secrets into encrypted values. Those of earlier revisions are reused, to compare equal."""
         manager = self.manager
-        earlier_values = (
-            value
-            for revision in earlier
-            for value in (revision.env, revision.log_secrets, revision.mount_secrets, revision.network_secrets)
-        )
+        earlier_values = (value for revision in earlier for value in revision.compared_secrets)
         by_plaintext = {manager.open(value): value for value in earlier_values if value}
 
         def encrypt(value: object) -> EncryptedValue | None:
@@ -218,12 +215,20 @@ class ServiceOperations:
         network_options = [network.driver_opts for network in spec.task_template.networks]
         public_network_options = [secrets.masked(options) for options in network_options]
         spec = spec.with_network_options(public_network_options)
+        public_config, config_secrets = split_config(spec.config)
+        # Values that an older version has stored readable stay so, because a difference would replace all tasks.
+        is_readable = any(old.config_secrets is None and old.spec.config == spec.config for old in earlier)
+        if is_readable or self._views.protocol < ENCRYPTS_ARGUMENTS_SINCE:
+            config_secrets = None
+        if config_secrets is not None:
+            spec = spec.with_config(public_config)
         return Revision(
             spec=(spec.with_log_options(public_log_options) if log_secrets else spec).with_env(()),
             env=encrypt(spec.env),
             log_secrets=encrypt(log_secrets),
             mount_secrets=encrypt({str(index): options for index, options in mount_secrets.items()}),
             network_secrets=encrypt(network_options if network_options != public_network_options else None),
+            config_secrets=encrypt(config_secrets),
             auth=manager.seal(msgspec.msgpack.encode(credentials)) if credentials and credentials.secret else None,
         )
 

@@ -146,6 +146,22 @@ def test_the_hostname_of_a_task_has_only_its_address_on_the_overlay_network(node
     assert line.startswith("10.9.0.")
 
 
+def test_the_arguments_and_container_labels_of_a_service_are_in_no_log(node: Engine) -> None:
+    script = "echo open-sesame-1 >/tmp/argument; exec sleep 999"
+    options = ("--container-label=key=open-sesame-2", "--health-cmd=true open-sesame-3", "--health-interval=1s")
+    node.cli("service", "create", "-d", "--name=web", "--no-resolve-image", *options, "busybox", "sh", "-c", script)
+    (task,) = running(node, "web", 1)
+    assert node.out("exec", container(task), "cat", "/tmp/argument") == "open-sesame-1"
+    assert node.json(f"/containers/{container(task)}/json")["Config"]["Labels"]["key"] == "open-sesame-2"
+    assert node.json("/services/web")["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"] == ["sh", "-c", script]
+
+    node.cli("service", "update", "-d", "--no-resolve-image", "--replicas=2", "web")
+    assert task["ID"] in {other["ID"] for other in running(node, "web", 2)}
+    logs = [path for path in node.data_root.rglob("*.db*") if path.is_file()]
+    assert any(b"service.created" in path.read_bytes() for path in logs)
+    assert [path for path in logs if b"open-sesame" in path.read_bytes()] == []
+
+
 def test_options_templates_secrets_and_configs_reach_the_container(node: Engine) -> None:
     node.cli("secret", "create", "key", "-", data="hush")
     node.cli("config", "create", "--template-driver", "golang", "ini", "-", data='{{secret "key"}}-{{env "WHO"}}')

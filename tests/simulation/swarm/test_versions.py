@@ -11,11 +11,12 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.swarm.cluster import ClusterProtocolRaised, RaiseProtocol
 from engine.aggregates.swarm_catalog import SWARM_DECIDERS
+from engine.aggregates.values.encrypted import PLACEHOLDER
 from engine.aggregates.values.swarm.cluster import OLDEST_PROTOCOL, PROTOCOL
 from engine.eventlog.codec import topic_of
 from engine.lib.errors import Rejected
-from tests.simulation.swarm.swarm import Refused, Swarm, play
-from tests.support.stories.swarm_recovery import conditions
+from tests.simulation.swarm.swarm import Refused, Swarm, must, play
+from tests.support.stories.swarm_recovery import FOREVER, conditions, deploy
 from tests.support.stories.swarms import create, given
 
 OLDEST_EVENTS = Path(__file__).with_name("events_of_version_2.txt")
@@ -81,12 +82,36 @@ def test_an_unreachable_manager_holds_new_events_back_until_it_is_upgraded(
 async def test_an_older_engine_can_neither_join_nor_return(swarm: Swarm) -> None:
     manager, worker, newcomer = swarm.hosts
     with nodes_report(OLDEST_PROTOCOL - 1):
-        with pytest.raises(Refused, match="too old for the swarm, which has version 2"):
+        with pytest.raises(Refused, match="too old for the swarm, which has version 3"):
             await swarm.join(newcomer, "Manager", manager)
         worker.die()
         await trio.sleep(10)
         assert "too old for the swarm" in worker.status.error
     await swarm.wait_until_settled()
+
+
+def test_arguments_stay_readable_while_a_manager_needs_that_and_replace_no_task_later(tmp_path: Path) -> None:
+    async def story(swarm: Swarm) -> None:
+        (manager,) = swarm.hosts
+        with nodes_report(2):
+            await swarm.init(1)
+            await deploy(manager, "web", {"Replicated": {"Replicas": 1}})
+            await trio.sleep(10)
+        manager.die()
+        await trio.sleep(10)
+        await swarm.wait_until_settled()
+        assert manager.manager.swarm.protocol == PROTOCOL
+        service = await must(manager, "GET", "/services/web")
+        await must(manager, "POST", f"/services/web/update?version={service['Version']['Index']}", service["Spec"])
+        await deploy(manager, "new", {"Replicated": {"Replicas": 1}})
+        await trio.sleep(30)
+        services = manager.manager.views.services
+        assert {state.name: (state.spec.container.args[-1], state.tasks_made) for state in services} == {
+            "web": (FOREVER.words[-1], 1),
+            "new": (PLACEHOLDER, 1),
+        }
+
+    play(tmp_path, 1, story)
 
 
 def test_nodes_of_version_1_do_not_hold_a_swarm_back(tmp_path: Path) -> None:

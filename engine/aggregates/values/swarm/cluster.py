@@ -19,12 +19,14 @@ SecretID = NewType("SecretID", str)
 ConfigID = NewType("ConfigID", str)
 """25 digits in base 36, like all identifiers of a cluster."""
 
-PROTOCOL = 2
+PROTOCOL = 3
 """The newest version of a swarm that this engine knows.
 
 Raise it with each release that adds an event, a message or a meaning which older nodes would get wrong
 (docs/internals/design/cluster.md, "The swarm's version").
 """
+ENCRYPTS_ARGUMENTS_SINCE = 3
+"""An older manager would start a service's tasks with the placeholders."""
 OLDEST_PROTOCOL = 2
 """The oldest version that this engine works with. An older swarm is raised to it, and an older node is refused."""
 ID_LENGTH = 25

@@ -11,7 +11,8 @@ import msgspec
 from msgspec import field
 from msgspec.structs import replace
 
-from engine.aggregates.values.container.config import DriverConfig, HealthConfig, Mount, Ulimit, Value
+from engine.aggregates.values.container.config import ContainerConfig, DriverConfig, HealthConfig, Mount, Ulimit, Value
+from engine.aggregates.values.container.secrets import ConfigSecrets, joined_config
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.swarm.cluster import SECOND_NS
@@ -446,6 +447,24 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
         networks = tuple(replace(network, driver_opts=driver_opts) for network, driver_opts in pairs)
         return replace(self, task_template=replace(self.task_template, networks=networks))
 
+    @property
+    def config(self) -> ContainerConfig:
+        """The settings that `split_config` may take secrets from, as a container has them."""
+        container = self.container
+        return ContainerConfig(
+            entrypoint=container.command, cmd=container.args, healthcheck=container.healthcheck, labels=container.labels
+        )
+
+    def with_config(self, config: ContainerConfig) -> ServiceSpec:
+        container = replace(
+            self.container,
+            command=config.entrypoint or (),
+            args=config.cmd or (),
+            healthcheck=config.healthcheck,
+            labels=config.labels or {},
+        )
+        return self.with_container(container)
+
     def with_container(self, container: ContainerSpec) -> ServiceSpec:
         return replace(self, task_template=replace(self.task_template, container_spec=container))
 
@@ -462,6 +481,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         log_secrets: The secret options of the log driver, a JSON object.
         mount_secrets: The secret driver options of volumes (see volume/secrets.py).
         network_secrets: The secret options of endpoints.
+        config_secrets: The arguments of the container and of its health check, and the values of its labels.
     """
 
     spec: ServiceSpec
@@ -470,6 +490,12 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     log_secrets: EncryptedValue | None = None
     mount_secrets: EncryptedValue | None = None
     network_secrets: EncryptedValue | None = None
+    config_secrets: EncryptedValue | None = None
+
+    @property
+    def compared_secrets(self) -> tuple[EncryptedValue | None, ...]:
+        """The encrypted values whose change replaces the tasks."""
+        return self.env, self.log_secrets, self.mount_secrets, self.network_secrets, self.config_secrets
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ServiceSpec:
         """Return the service's spec with its environment variables and its secret options decrypted and filled in."""
@@ -485,6 +511,9 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.network_secrets is not None:
             options = msgspec.json.decode(decrypt(self.network_secrets), type=list[dict[str, str]])
             spec = spec.with_network_options(options)
+        if self.config_secrets is not None:
+            values = msgspec.json.decode(decrypt(self.config_secrets), type=ConfigSecrets)
+            spec = spec.with_config(joined_config(spec.config, values))
         return spec
 
 

@@ -74,10 +74,7 @@ def _task_settings(revision: Revision) -> object:
     spec = with_defaults(revision.spec)
     return (
         replace(spec.task_template, placement=replace(spec.placement, constraints=(), preferences=(), max_replicas=0)),
-        revision.env,
-        revision.log_secrets,
-        revision.mount_secrets,
-        revision.network_secrets,
+        revision.compared_secrets,
         spec.endpoint.ports,
     )
 
