@@ -6,6 +6,7 @@ layers, so those of a registry are fetched only when their files are needed.
 
 from collections.abc import Iterable
 from functools import partial
+from weakref import WeakKeyDictionary
 
 import trio
 from msgspec.structs import replace
@@ -87,6 +88,8 @@ class Sources:
         self._trees = drivers.trees
         self._sessions = sessions
         self._remote = remote
+        self._ignore_errors = WeakKeyDictionary[Build, str]()
+        """The builds whose frontend has fetched an ignore file that cannot work, with the error."""
 
     async def fetch(self, vertex: Vertex, build: Build) -> Result:
         """Return the tree of a source. Raises Rejected or DriverError."""
@@ -120,13 +123,13 @@ class Sources:
         Therefore not the transfer of such a file fails, but that of the context.
         """
         is_for_frontend = source.attributes.get("local.differ") == "none"
-        if build.unusable_ignore_file and not is_for_frontend:
-            raise Rejected(Reason.INVALID, build.unusable_ignore_file)
+        if build in self._ignore_errors and not is_for_frontend:
+            raise Rejected(Reason.INVALID, self._ignore_errors[build])
         result = await self._sessions.receive(build, name, vertex)
         if is_for_frontend:
             paths = [path for path in list_attribute(source, "local.followpaths") if path.endswith(IGNORE_FILE)]
             if error := await encoding_error(self._trees, result.outputs[0], paths):
-                build.unusable_ignore_file = error
+                self._ignore_errors[build] = error
         return result
 
     async def _apply_policy(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:

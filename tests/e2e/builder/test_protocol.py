@@ -160,7 +160,7 @@ def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path
 
 async def ignore_the_ignore_file(sock: socket.socket) -> None:
     """Fetch `.dockerignore` as the image docker/dockerfile does, and go on whatever it says."""
-    async with calling(sock) as caller:
+    async with calling(trio.SocketStream(trio.socket.from_stdlib_socket(sock))) as caller:
 
         async def fetch(attributes: dict[str, str]) -> None:
             source = step(op.Source(identifier="local://context", attributes=attributes))
