@@ -58,6 +58,16 @@ def test_an_invalid_seccomp_profile_prevents_the_start(engine: Engine, profile: 
     assert engine.json(f"/containers/{container}/json")["State"]["Status"] == "created"
 
 
+def test_a_seccomp_profile_never_silently_gives_no_filter(engine: Engine, tmp_path: Path) -> None:
+    """Its keys are matched in any letter case, and a profile without known keys gets a warning."""
+    profile = tmp_path / "profile.json"
+    command = ("run", "--rm", "--security-opt", f"seccomp={profile}", "busybox", "mkdir", "/x")
+    profile.write_text(json.dumps({key.upper(): value for key, value in FORBIDS_MKDIR.items()}))
+    assert "not supported" in engine.cli(*command, check=False).stderr
+    profile.write_text(json.dumps({"spec": FORBIDS_MKDIR}))
+    assert "no system call is filtered" in engine.cli(*command).stderr
+
+
 def test_the_engines_default_seccomp_profile_can_be_set_from_a_file(tmp_path: Path) -> None:
     """--seccomp-profile and --no-new-privileges apply to all containers, and info shows
     them."""
