@@ -170,6 +170,42 @@ async def test_copy_unpacks_an_archive_on_request(storage: LinuxStorage, trees: 
     assert names(where(storage, STEP)) == ["in", "in/side", "p"]
 
 
+@pytest.mark.parametrize("compress", [gzip.compress, zstd.compress, lzma.compress])
+@pytest.mark.parametrize("size", [1, 3 << 20])
+async def test_an_archive_with_other_data_after_its_end_is_unpacked(
+    trees: LinuxBuildTrees, compress: Callable[[bytes], bytes], size: int
+) -> None:
+    data = random.Random(size).randbytes(size)
+    packed = b"".join([chunk async for chunk in archive({"file": data})])
+    members = compress(packed[:700]) + compress(packed[700:])
+    await trees.write(CONTEXT, {"signed": members + b"-----BEGIN SIGNATURE-----"})
+    await trees.edit(STEP, (), [copy("signed", "/", unpack=True)], [(CONTEXT,)])
+    assert await trees.read((STEP,), ["file"]) == {"file": data}
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda data: data[:-8] + bytes(8), lambda data: data[:-4], lambda data: data[:-9000]]
+)
+async def test_a_damaged_archive_is_refused(trees: LinuxBuildTrees, damage: Callable[[bytes], bytes]) -> None:
+    packed = b"".join([chunk async for chunk in archive({"file": random.Random(1).randbytes(1 << 20)})])
+    await trees.write(CONTEXT, {"x.tgz": damage(gzip.compress(packed))})
+    with pytest.raises(DriverError, match="failed to unpack"):
+        await trees.edit(STEP, (), [copy("x.tgz", "/", unpack=True)], [(CONTEXT,)])
+
+
+async def test_directories_that_an_archive_leaves_out_inherit_nothing_from_a_set_group_id_parent(
+    storage: LinuxStorage, trees: LinuxBuildTrees
+) -> None:
+    await trees.write(CONTEXT, {"x.tar": b"".join([chunk async for chunk in archive({"a/b/file": b""})])})
+    await trees.receive(BASE, archive({"shared/": None}))
+    os.chown(where(storage, BASE) / "shared", 5, 6)
+    (where(storage, BASE) / "shared").chmod(0o2775)
+    await trees.edit(STEP, (BASE,), [copy("x.tar", "/shared/", unpack=True)], [(CONTEXT,)])
+    for path in ("shared/a", "shared/a/b"):
+        status = (where(storage, STEP) / path).stat()
+        assert (status.st_gid, status.st_mode & 0o7777) == (0, 0o755)
+
+
 async def test_an_archive_is_unpacked_with_its_destination_as_the_root(trees: LinuxBuildTrees) -> None:
     packed = b"".join([chunk async for chunk in archive({"config/passwd": b"new"})])
     await trees.receive(CONTEXT, archive({"x.tar": packed}))

@@ -5,7 +5,7 @@ The media type is ignored, as in moby (pkg/archive, DetectCompression). It also 
 """
 
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, override
 
 CHUNK = 1 << 20
@@ -20,6 +20,10 @@ MAGIC_BYTES = 6
 
 class CompressionError(ValueError):
     """The compressed stream is damaged or incomplete."""
+
+
+class TrailingDataError(CompressionError):
+    """The compressed stream is complete and intact, but other data follows it."""
 
 
 def codec_by_magic(start: bytes) -> str:
@@ -38,20 +42,57 @@ def decompressed(raw: io.RawIOBase, *, reads_ahead: bool = True) -> Callable[[],
         magic += part
     file = io.BufferedReader(_Rejoined(magic, raw), _BUFFER_BYTES)
     if magic.startswith(GZIP):
-        return _guarded(_gzip(file), reads_ahead)
+        return _reader(_gzip(file), reads_ahead)
     if magic.startswith(ZSTD):
         from compression import zstd  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-        return _guarded(zstd.ZstdFile(file), reads_ahead)
+        return _reader(zstd.ZstdFile(file), reads_ahead)
     if magic.startswith(XZ):
         import lzma  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-        return _guarded(lzma.LZMAFile(file), reads_ahead)
+        return _reader(lzma.LZMAFile(file), reads_ahead)
     if magic.startswith(BZIP2):
         import bz2  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-        return _guarded(bz2.BZ2File(file), reads_ahead)
+        return _reader(bz2.BZ2File(file), reads_ahead)
     return lambda: file.read1(CHUNK)
+
+
+def decompressed_up_to_other_data(raw: io.RawIOBase) -> Callable[[], bytes]:
+    """Like `decompressed`, for a seekable file that may have a signature or padding after its compressed stream.
+
+    The function raises TrailingDataError only after it has returned all data. The readers of xz and bzip2 ignore
+    such data by themselves.
+    """
+    magic = raw.read(MAGIC_BYTES) or b""
+    raw.seek(0)
+    if magic.startswith(GZIP):
+        from isal import igzip_lib  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
+
+        chunks = _members(raw, GZIP, lambda: igzip_lib.IgzipDecompressor(flag=igzip_lib.DECOMP_GZIP))
+    elif magic.startswith(ZSTD):
+        from compression import zstd  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
+
+        chunks = _members(raw, ZSTD, zstd.ZstdDecompressor)
+    else:
+        return decompressed(raw)
+    return _guarded(lambda: next(chunks, b""))
+
+
+def _members(raw: io.RawIOBase, magic: bytes | tuple[bytes, ...], new: Callable[[], Any]) -> Iterator[bytes]:
+    """Yield the data of consecutive gzip members or zstd frames. `new` returns a decompressor for one."""
+    pending = b""
+    while pending := pending + (raw.read(MAGIC_BYTES) or b""):
+        if not pending.startswith(magic):
+            raise TrailingDataError("other data follows the compressed stream")
+        decompressor = new()
+        while not decompressor.eof:
+            if decompressor.needs_input and not pending and not (pending := raw.read(_BUFFER_BYTES) or b""):
+                raise EOFError
+            chunk, pending = decompressor.decompress(pending, CHUNK), b""
+            if chunk:
+                yield chunk
+        pending = decompressor.unused_data
 
 
 class _Rejoined(io.RawIOBase):
@@ -80,17 +121,21 @@ def _gzip(file: BinaryIO) -> io.BufferedIOBase:
     return igzip.IGzipFile(fileobj=file, mode="rb")  # type: ignore[no-untyped-call] # no types
 
 
-def _guarded(stream: io.BufferedIOBase, reads_ahead: bool) -> Callable[[], bytes]:
+def _reader(stream: io.BufferedIOBase, reads_ahead: bool) -> Callable[[], bytes]:
+    return _guarded(lambda: stream.read(CHUNK) if reads_ahead else stream.read1(_SMALL_CHUNK))
+
+
+def _guarded(source: Callable[[], bytes]) -> Callable[[], bytes]:
     """Convert each library's errors to CompressionError."""
 
     def read() -> bytes:
         try:
-            return stream.read(CHUNK) if reads_ahead else stream.read1(_SMALL_CHUNK)
+            return source()
         except OSError as error:
             if error.errno:
                 raise  # an error of the disk, not of the data
             raise CompressionError(str(error)) from error
-        except MemoryError:
+        except MemoryError, CompressionError:
             raise
         except EOFError as error:
             raise CompressionError("unexpected EOF") from error

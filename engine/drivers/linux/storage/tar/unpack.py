@@ -387,6 +387,8 @@ class Unpacker:
         else:
             if self._rules.layer:
                 self.implied[parent] = b""
+            elif os.fstat(directory).st_mode & stat.S_ISGID:
+                _undo_inheritance(directory, base)
         return openat2(self._root_fd, path, _PATH_DIR, resolve=self._resolve)
 
     def _forget_dirs(self, keep: int = -1) -> None:
@@ -424,6 +426,16 @@ def _hidden(parent: bytes, base: bytes) -> bytes:
     if not hidden or hidden in (b".", b".."):
         raise UnpackError(f"invalid whiteout {_text(parent + b'/' + base)!r}")
     return hidden
+
+
+def _undo_inheritance(directory: int, name: bytes) -> None:
+    """Give an implied directory the group and the mode that it gets outside a setgid directory, as moby does."""
+    fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+    try:
+        os.fchown(fd, -1, os.getegid())
+        os.fchmod(fd, _IMPLIED_MODE)
+    finally:
+        os.close(fd)
 
 
 def _set_opaque(directory: int, base: bytes) -> None:

@@ -4,13 +4,19 @@ The sandbox mounts each tree, so a task gets it as one directory.
 """
 
 import base64
+import contextlib
 import io
 import os
 import stat
 from collections.abc import Iterable
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
+from engine.drivers.linux.storage.tar.decompress import (
+    CompressionError,
+    TrailingDataError,
+    decompressed,
+    decompressed_up_to_other_data,
+)
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import TreeWriter
@@ -161,11 +167,12 @@ def _unpacked(
         open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file,
         closing_fd(target.directory(directory)) as root_fd,
     ):
-        reader = TarReader(decompressed(file))
+        reader = TarReader(decompressed_up_to_other_data(file))
         try:
             # BuildKit unpacks after a chroot, so no link leads out of the destination.
             Unpacker(root_fd, Rules(layer=False, owner=attributes.owner)).apply(reader)
-            reader.drain()
+            with contextlib.suppress(TrailingDataError):  # BuildKit stops reading at the end of the archive.
+                reader.drain()
         except (TarError, UnpackError, CompressionError) as error:
             raise TaskError("invalid", f"failed to unpack {os.fsdecode(path)}: {error}") from error
     return True

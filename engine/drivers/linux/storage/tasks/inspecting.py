@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError
-from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
+from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed, decompressed_up_to_other_data
 from engine.drivers.linux.storage.tar.reader import REGULAR, TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker
 from engine.drivers.linux.storage.tar.writer import TreeWriter
@@ -113,7 +113,8 @@ def newest_in_archive(fields: DirectoryFields[str]) -> int:
     directory = fields["directory"]
     with open(f"{directory}/{os.listdir(directory)[0]}", "rb", buffering=0) as file:
         try:
-            return max((entry.mtime_ns for entry in TarReader(decompressed(file)) if entry.kind == REGULAR), default=0)
+            reader = TarReader(decompressed_up_to_other_data(file))
+            return max((entry.mtime_ns for entry in reader if entry.kind == REGULAR), default=0)
         except TarError, CompressionError:
             return 0
 
