@@ -171,7 +171,19 @@ class Uploads:
 
 
 def _upload_url(response: httpx.Response, location: str) -> str:
-    """Return the URL at which an upload continues."""
+    """Return the URL at which an upload continues.
+
+    A registry behind a proxy that ends TLS and sets no `X-Forwarded-Proto` names itself with `http://`. That request
+    would carry the layer in the clear and without credentials, and the proxy would only redirect it.
+    """
     if not location:
         raise DriverError("push", "the registry accepted an upload but returned no location for it")
-    return str(url_of(location, response.request.url))
+    asked = response.request.url
+    url = url_of(location, asked)
+    if (
+        (asked.scheme, url.scheme) == ("https", "http")
+        and url.host == asked.host
+        and url.port in (None, asked.port or 443)
+    ):
+        url = url.copy_with(scheme="https", port=asked.port)
+    return str(url)

@@ -5,10 +5,12 @@ import random
 from collections.abc import AsyncIterator
 from typing import Any
 
+import httpx
 import pytest
 
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
+from engine.drivers.registry.uploads import _upload_url
 from engine.lib.errors import DriverError
 from tests.support.parts.registry_client import answer, image_on, impatient, serving
 
@@ -87,3 +89,20 @@ async def test_an_upload_that_never_gets_further_is_given_up() -> None:
     with pytest.raises(DriverError):
         await upload_large(registry)
     assert [method for method, _, _ in registry.asked].count("PATCH") == 6
+
+
+@pytest.mark.parametrize(
+    ("asked", "location", "used"),
+    [
+        ("https://registry.example", "http://registry.example/1?a=b", "https://registry.example/1?a=b"),
+        ("https://registry.example", "http://registry.example:443/1", "https://registry.example/1"),
+        ("https://registry.example:5443", "http://registry.example/1", "https://registry.example:5443/1"),
+        ("https://registry.example:5443", "http://registry.example:5443/1", "https://registry.example:5443/1"),
+        ("https://registry.example", "http://registry.example:9000/1", "http://registry.example:9000/1"),
+        ("https://registry.example", "http://storage.example/1", "http://storage.example/1"),
+        ("http://registry.example", "http://registry.example/1", "http://registry.example/1"),
+    ],
+)
+def test_an_upload_keeps_tls_if_the_registry_names_itself_without(asked: str, location: str, used: str) -> None:
+    response = httpx.Response(202, request=httpx.Request("POST", f"{asked}/v2/app/blobs/uploads/"))
+    assert _upload_url(response, location) == used
