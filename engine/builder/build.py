@@ -12,7 +12,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
 from engine.aggregates.values.image.platform import Platform as ImagePlatform
-from engine.builder.concurrency import Future
+from engine.builder.concurrency import Future, LateErrors
 from engine.builder.documents.cache_format import mount_key
 from engine.builder.progress import Progress, VertexProgress, VertexState
 from engine.builder.results import Deferred, ImportedStep, Pin, Result, SolvedStep
@@ -113,6 +113,7 @@ class ClientCommand(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         downloads: Repositories and URLs by the digest of their source: a build uses what its policy has seen.
         download_locks: Held by the build that is fetching an entry of `downloads`.
         runs: The runs of the steps that its builds have started, and so have given their secrets.
+        late_errors: What its pushes wait for.
     """
 
     id: Hashable = None
@@ -122,6 +123,7 @@ class ClientCommand(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     downloads: dict[Digest, tuple[Result, Pin]] = {}
     download_locks: KeyedLocks = msgspec.field(default_factory=KeyedLocks)
     runs: set[str] = set()
+    late_errors: LateErrors = msgspec.field(default_factory=LateErrors)
 
     def add_steps(self, build: Build, vertices: Iterable[Digest]) -> None:
         """Record that a build has these vertices."""
@@ -157,8 +159,6 @@ class Build:
         """The files that steps will read of each input, until their digests are computed."""
         self.contexts: Mapping[str, Tree] = {}
         """Trees for `local://` names that were sent with the request."""
-        self.unusable_ignore_file = ""
-        """The error about an ignore file that a frontend has fetched, and whose patterns cannot match; else ""."""
         self.temporary: list[str] = []
         """Snapshots that are discarded after the build."""
         self.snapshots: set[str] = set()

@@ -1,10 +1,15 @@
 """Helpers for the concurrent tasks of a build."""
 
-from collections.abc import Awaitable, Callable, Iterable
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 import trio
 
 from engine.lib.errors import most_relevant_error
+
+REACTION_S = 3.0
+"""How long a client may need to cancel its other builds after an error."""
 
 
 class Future[T]:
@@ -56,3 +61,31 @@ async def together[U, T](function: Callable[[U], Awaitable[T]], items: Iterable[
     if errors:
         raise errors[0]
     return [results[number] for number in range(len(results))]
+
+
+class LateErrors:
+    """Holds back the pushes of a command while the error of one of its builds is late.
+
+    A client cancels the other targets of a bake at the first error. That error waits until the failed build's cache and
+    files are saved, and meanwhile nothing may be published.
+    """
+
+    def __init__(self) -> None:
+        self._pending: list[trio.Event] = []
+        self._sent_at = -math.inf
+
+    @contextmanager
+    def delaying(self) -> Iterator[None]:
+        """Mark the block as work that an error waits for."""
+        self._pending.append(done := trio.Event())
+        try:
+            yield
+        finally:
+            self._pending.remove(done)
+            self._sent_at = trio.current_time()
+            done.set()
+
+    async def wait(self) -> None:
+        """Return once no error is late, and the client has had the time to react to the last one."""
+        while self._pending or trio.current_time() < self._sent_at + REACTION_S:
+            await (self._pending[0].wait() if self._pending else trio.sleep_until(self._sent_at + REACTION_S))

@@ -136,7 +136,9 @@ class ImageExporter:
         for name in output.names if output.push else ():
             request = PushRequest(reference=name, credentials=await self._sessions.credentials(build, name))
             with progress.action(f"pushing manifest for {name}@{layout.root.digest}"):
-                await self._images.push(request, progress.transfer, build.cause, selection)
+                await self._images.push(
+                    request, progress.transfer, build.cause, selection, build.command.late_errors.wait
+                )
 
     # -- the client ----------------------------------------------------------------------------------------------------
 

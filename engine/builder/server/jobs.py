@@ -120,7 +120,8 @@ class Job:
         except SolveError as failed:
             raise await self._salvage(build, failed) from None
         except Rejected, DriverError, Status:
-            await self._save_unfinished(build, self._graphs)
+            with build.command.late_errors.delaying():
+                await self._save_unfinished(build, self._graphs)
             raise
         for cache_output in self._separate_caches if products else ():
             response |= await self._parts.caches.save(build, cache_output, [product.tree for product in products])
@@ -156,8 +157,9 @@ class Job:
 
     async def _salvage(self, build: Build, failed: SolveError) -> SolveError:
         """Keep what is still of use after a step has failed, and return the error for the client."""
-        await self._save_unfinished(build, self._graphs or [failed.graph])
-        return await self._parts.failed_step_exporter.with_image(build, failed)
+        with build.command.late_errors.delaying():
+            await self._save_unfinished(build, self._graphs or [failed.graph])
+            return await self._parts.failed_step_exporter.with_image(build, failed)
 
     async def _save_unfinished(self, build: Build, graphs: Sequence[Graph]) -> None:
         """Export the caches, unless the build has done nothing since they were exported for another error."""

@@ -7,7 +7,7 @@ gets a manifest with compressed layers.
 Source: moby daemon/internal/distribution/push.go and push_v2.go.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -37,6 +37,8 @@ from engine.reactors.image.progress import Emit
 from engine.reactors.image.registrar import ImageRegistrar
 from engine.reactors.image.selection import Selection, Selector
 
+type Gate = Callable[[], Awaitable[None]]
+
 
 class _Upload(msgspec.Struct, frozen=True, kw_only=True):
     """The common data for everything that one push sends."""
@@ -45,6 +47,7 @@ class _Upload(msgspec.Struct, frozen=True, kw_only=True):
     credentials: Credentials | None
     hold: Hold
     cause: Cause
+    gate: Gate
 
 
 class ImagePusher:
@@ -69,7 +72,14 @@ class ImagePusher:
         self._staging = staging
         self._recorded = recorded
 
-    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Selection | None = None) -> None:
+    async def push(
+        self,
+        request: PushRequest,
+        emit: Emit,
+        cause: Cause,
+        built: Selection | None = None,
+        gate: Gate = trio.lowlevel.checkpoint,
+    ) -> None:
         """Push the requested tag, or all tags of the repository if the reference has no tag.
 
         If the push is cancelled, the blobs that were already uploaded stay in the registry.
@@ -80,6 +90,7 @@ class ImagePusher:
             cause: The cause to record with the events.
             built: The result of a build, to push instead of looking up a local tag. The caller protects it from garbage
                 collection. If the reference has no tag, it is pushed by digest.
+            gate: Awaited before each manifest is sent, which publishes the image.
 
         Raises:
             Rejected: There is no such image.
@@ -95,6 +106,7 @@ class ImagePusher:
                     credentials=request.credentials,
                     hold=hold,
                     cause=transfer.cause,
+                    gate=gate,
                 )
                 pushed = []
                 for tag in (reference,) if built else self._tags(reference):
@@ -166,11 +178,13 @@ class ImagePusher:
             return manifest.descriptor
         media_type, body = render_for_registry(image.config, pushed_layers)
         rendered = descriptor_of(body, media_type)
+        await upload.gate()
         await self._uploads.registry.push_manifest(reference, rendered, body, upload.credentials)
         return rendered
 
     async def _push_document(self, reference: Reference, document: Descriptor, upload: _Upload) -> None:
         body = await self._blobs.read(document.digest)
+        await upload.gate()
         await self._uploads.registry.push_manifest(reference, document, body, upload.credentials)
 
     async def _was_received(self, resolved: Resolved) -> bool:

@@ -37,7 +37,7 @@ from engine.reactors.image.load import ImageLoader
 from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.image.progress import Emit
 from engine.reactors.image.pull import ImagePuller, RemoteImage
-from engine.reactors.image.push import ImagePusher
+from engine.reactors.image.push import Gate, ImagePusher
 from engine.reactors.image.registrar import ImageRegistrar
 from engine.reactors.image.registry_queries import RegistryQueries
 from engine.reactors.image.removal import ContentCollector, ImageRemover
@@ -206,8 +206,15 @@ class ImageReactor:
         async with self._collecting_on_failure():
             await self._puller.complete(image, emit, cause)
 
-    async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Selection | None = None) -> None:
-        await self._pusher.push(request, emit, cause, built)
+    async def push(
+        self,
+        request: PushRequest,
+        emit: Emit,
+        cause: Cause,
+        built: Selection | None = None,
+        gate: Gate = trio.lowlevel.checkpoint,
+    ) -> None:
+        await self._pusher.push(request, emit, cause, built, gate)
 
     async def load(
         self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause

@@ -1,7 +1,12 @@
 """What is left of a failed build: its cache, and the files of the failed step."""
 
+import contextlib
+import json
 import re
+import socket
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -179,3 +184,25 @@ def test_a_stage_that_has_written_a_build_argument_leaves_no_image(engine: Engin
     output = build(engine, write(tmp_path, {"Dockerfile": dockerfile}), "--build-arg=TOKEN=swordfish", check=False)
     assert "were not kept: they contain the value of the build argument TOKEN" in output
     assert engine.out("images", "-aq") == images
+
+
+@pytest.mark.slow
+def test_no_target_pushes_while_the_error_of_another_waits_for_its_cache(engine: Engine, tmp_path: Path) -> None:
+    with standing_in(engine.name), running_registry(tmp_path / "registry") as registry:
+        slow_cache = socket.create_server(("127.0.0.1", 0))
+        targets = {
+            "test": {
+                "target": "test",
+                "cache-to": [f"type=registry,ref=127.0.0.1:{slow_cache.getsockname()[1]}/cache"],
+            },
+            "release": {"target": "release", "tags": [f"{registry.address}/app"], "output": ["type=registry"]},
+        }
+        dockerfile = "FROM busybox AS test\nRUN touch /f\nRUN exit 7\nFROM busybox AS release\nRUN sleep 4\n"
+        folder = write(tmp_path / "context", {"Dockerfile": dockerfile, "bake.json": json.dumps({"target": targets})})
+        with contextlib.chdir(folder), ThreadPoolExecutor() as threads:
+            baking = threads.submit(engine.cli, "buildx", "bake", "-f", "bake.json", *targets, check=False)
+            with slow_cache:  # It accepts nothing, so the export waits until it is closed.
+                engine.wait_for(lambda: engine.out("images", "-q", f"{registry.address}/app"))
+                time.sleep(4)  # time for a push
+        assert "exit code: 7" in baking.result().stderr
+        assert registry.request("GET", "/v2/app/tags/list").status == 404
