@@ -28,6 +28,8 @@ FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
 _DRY_RUN = ("dry-run==true", 'dry-run=="true"')
 _TERM = regexp.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
 """Older releases of buildx send `type!=regular` as `type!==regular`."""
+ALMOST_FULL_SHARE, ALMOST_FULL_BYTES_MAX = 0.1, 10 << 30
+"""A disk is almost full if less than this share of it is free, and also less than these bytes."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,7 +65,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
         max_used: The size down to which entries are removed, unless `reserved` is larger.
         min_free: The disk space that should be free.
         is_space_short: The disk is nearly full, so ignore `Record.kept_until`. It is also ignored if less than
-            `min_free` is free.
+            `min_free` is free, or less than `ALMOST_FULL_SHARE`.
         dry_run: Only list the entries.
     """
 
@@ -152,7 +154,8 @@ def chosen(records: Sequence[Record], prune: Prune, disk: DiskSpace, now_ns: int
     matches = matcher(prune.filters)
     total = sum(record.size for record in records if prune.all or not record.shared)
     target_bytes = _target_bytes(total, prune, disk)
-    is_space_short = prune.is_space_short or disk.free < prune.min_free
+    is_almost_full = disk.free < min(disk.total * ALMOST_FULL_SHARE, ALMOST_FULL_BYTES_MAX)
+    is_space_short = prune.is_space_short or is_almost_full or disk.free < prune.min_free
     candidates = [
         record
         for record in records

@@ -76,3 +76,12 @@ def test_a_large_expression_is_not_searched_in_long_descriptions() -> None:
     with pytest.raises(Rejected, match="too large for this much text"):
         chosen(steps, Prune(filters=("description~=a[ab]{1000}c",)), DISK, NOW)
     assert len(chosen(steps, Prune(filters=("description~=ba",)), DISK, NOW)) == 20
+
+
+@pytest.mark.parametrize(
+    ("total_gib", "free_gib", "is_removed"), [(100, 50, False), (100, 9, True), (1000, 50, False), (10, 2, False)]
+)
+def test_a_replaced_image_is_not_kept_on_an_almost_full_disk(total_gib: int, free_gib: int, is_removed: bool) -> None:
+    replaced = Record(id="replaced", used_at=NOW - HOUR_NS, size=10, kept_until=NOW + HOUR_NS)
+    disk = DiskSpace(total=total_gib << 30, free=free_gib << 30)
+    assert bool(chosen([replaced], Prune(), disk, NOW)) is is_removed
