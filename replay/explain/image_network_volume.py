@@ -155,7 +155,7 @@ def _reason_for_collection(events: Sequence[Recorded]) -> str:
     """Return the clause that says why the engine itself removed an image, or ""."""
     requests = [recorded.event for recorded in events if isinstance(recorded.event, image.ImageRemoveRequested)]
     if not requests[-1].unused_ns:
-        naming = (image.ImageAdded, image.ImageBuilt, image.ImageTagged, image.ImageReplaced)
+        naming = (image.ImageAdded, image.ImageBuilt, image.ImageTagged, image.ImageReplaced, image.ImageLoadedAgain)
         last = next(recorded.event for recorded in reversed(events) if isinstance(recorded.event, naming))
         is_replaced = isinstance(last, image.ImageReplaced)
         return "; it was build cache, because a later build had taken its last name" if is_replaced else ""

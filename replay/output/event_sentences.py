@@ -218,6 +218,8 @@ def _own_sentence(event: Event) -> str:
             return f"tagged {familiar(event.reference)}"
         case image.ImageReplaced():
             return "replaced by a later build, and left to the build cache"
+        case image.ImageLoadedAgain():
+            return "loaded again, and so taken out of the build cache"
         case image.ImageUntagged():
             return f"untagged {familiar(event.reference)}"
         case image_name.ImageNameSet(target=target):

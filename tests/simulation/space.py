@@ -47,7 +47,7 @@ def wrong_collections(events: Iterable[Recorded]) -> Iterator[str]:
         key, is_freeing = recorded.key, recorded.cause.actor == "reactor:disk"
         if is_freeing and recorded.kind not in ("disk", "image", "image_name", "manifest", "build_cache"):
             yield f"position {recorded.position}: {recorded.stream} is changed to free space"
-        if isinstance(recorded.event, image.ImageAdded | image.ImageTagged):
+        if isinstance(recorded.event, image.ImageAdded | image.ImageTagged | image.ImageLoadedAgain):
             replaced.discard(key)
         match recorded.event:
             case image.ImageReplaced():

@@ -30,6 +30,8 @@ Without a limit the list would keep growing, because every fully cached build re
 """
 BUILD = "build"
 """The origin of an image that a build has added."""
+LOAD = "load"
+"""The origin of an image from `docker load`."""
 FAILED_STEP = "failed-step"
 """The origin of an image with the files of a build's failed step."""
 
@@ -71,7 +73,9 @@ class ImageCommand(Command, frozen=True, kw_only=True):
 
 
 class AddImage(ImageCommand, frozen=True, kw_only=True):
-    """Add an image whose content is stored and verified. If the image exists already, only `build` is recorded.
+    """Add an image whose content is stored and verified.
+
+    If the image exists already, only `build` is recorded, or that a load has taken it out of the build cache.
 
     Attributes:
         at: When it was added here, in ns.
@@ -258,6 +262,12 @@ class ImageReplaced(Event, frozen=True, kw_only=True):
     at: int
 
 
+class ImageLoadedAgain(Event, frozen=True, kw_only=True):
+    """An image of the build cache has arrived in `docker load`. It is now kept like any other loaded image."""
+
+    NAME: ClassVar[str] = "image.loaded_again"
+
+
 class LegacyNameDropped(Event, frozen=True, kw_only=True):
     """Only in logs of versions 0.6 to 0.8: a name that was recorded among the image's own events is dropped there.
 
@@ -371,6 +381,7 @@ ImageEvent = (
     | ImageTagged
     | ImageUntagged
     | ImageReplaced
+    | ImageLoadedAgain
     | LegacyNameDropped
     | SourceRecorded
     | RepositoryDigestRecorded
@@ -397,6 +408,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageReplaced): (ImageStatus.READY, "user"),
+    (ImageStatus.READY, ImageLoadedAgain): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, LegacyNameDropped): (ImageStatus.READY, "user"),
     (ImageStatus.READY, SourceRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
@@ -418,7 +430,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         layers: The layers, lowest first. Each names the blob in which it arrived when the image was first added.
         tagged_at: The time of the newest tag, in ns.
         replaced_at: When a newer build took over the image's tags and left it without a name, in ns. It is reset to 0
-            when the image is tagged or built again.
+            when the image is tagged, built or loaded again.
         compressed: The compressed blobs that were made for pushes, by the digest of the uncompressed layer.
         sources: All repository digests that the image ever had.
         builds: The references and times of its first and its newest builds (`BUILDS_KEPT`), oldest first.
@@ -507,6 +519,8 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
             return replace(state, tagged_at=event.at, replaced_at=0)
         case ImageReplaced():
             return replace(state, replaced_at=event.at)
+        case ImageLoadedAgain():
+            return replace(state, origin=LOAD, replaced_at=0)
         case SourceRecorded() | RepositoryDigestRecorded():
             return replace(state, sources=state.sources | {event.reference})
         case ImageParentRecorded():
@@ -606,7 +620,8 @@ def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:
     is_new_build = command.build and command.build not in dict(state.builds)
     built = (ImageBuilt(at=command.at, build=command.build),) if is_new_build else ()
     if state.status is ImageStatus.READY:
-        return built
+        is_build_cache = state.replaced_at or state.origin == FAILED_STEP
+        return (ImageLoadedAgain(),) if command.origin == LOAD and is_build_cache else built
     return (
         ImageAdded(
             at=command.at,

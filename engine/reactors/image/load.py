@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import AddImage
+from engine.aggregates.image.image import LOAD, AddImage
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import ChainID, DiffID, ImageID, short
@@ -135,7 +135,7 @@ class ImageLoader:
             layers = await self._unpack_layers(
                 config, blobs, hold, transfer, ignore_progress if request.quiet else emit
             )
-            add = add_image(config, image.config, layers, at=self._store.clock.now_ns(), origin="load")
+            add = add_image(config, image.config, layers, at=self._store.clock.now_ns(), origin=LOAD)
             _check_platform(add.image_id, platform, request.platforms)
             # Of several images for one platform, an index stands for the first, as in a pull.
             listed_for = (stated or platform).normalized

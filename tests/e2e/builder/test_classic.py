@@ -16,6 +16,7 @@ import docker
 import pytest
 from docker.errors import BuildError
 
+from engine.planning.builder.cache_policy import ID_LENGTH
 from tests.deadlines import DEADLINE_S, PATIENCE
 from tests.support.builds.classic import build, write
 from tests.support.engine import Engine
@@ -376,3 +377,19 @@ def test_an_ignore_file_that_the_client_has_misread_fails_the_build(
     failed = build(engine, write(tmp_path, files), "-t", "leaking", check=False)
     assert ".dockerignore: line 1 has a carriage return" in failed.stderr
     assert not engine.out("images", "-q", "leaking")
+
+
+def test_a_replaced_image_that_is_loaded_is_no_longer_build_cache(engine: Engine, tmp_path: Path) -> None:
+    def cached_ids() -> set[str]:
+        return {record["ID"] for record in engine.json("/v1.47/system/df")["BuildCache"]}
+
+    build(engine, write(tmp_path / "first", {"Dockerfile": "FROM busybox\nRUN echo kept > /f"}), "-t", "rebuilt")
+    image_id = engine.json("/images/rebuilt/json")["Id"]
+    build(engine, write(tmp_path / "second", {"Dockerfile": "FROM busybox\nRUN echo other > /f"}), "-t", "rebuilt")
+    record_id = image_id.removeprefix("sha256:")[:ID_LENGTH]
+    assert record_id in cached_ids()
+    engine.cli("save", "-o", str(tmp_path / "saved"), image_id)
+    engine.cli("load", "-i", str(tmp_path / "saved"))
+    assert record_id not in cached_ids()
+    engine.post(f"/build/prune?all=1&min-free-space={1 << 60}")
+    assert engine.out("run", "--rm", image_id, "cat", "/f") == "kept"
