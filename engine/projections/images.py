@@ -28,6 +28,8 @@ from engine.projections.uses import Uses
 
 _ID = regexp.compile(r"(?:sha256:)?[0-9a-f]{64}")
 _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
+_DIGEST_PREFIX_LENGTH_MIN = 12
+"""As in messages. A shorter text, such as `cafe`, is more likely the name of an image that is to be pulled."""
 _DECIDERS: tuple[Decider[Any], ...] = (IMAGE, IMAGE_NAME, MANIFEST)
 
 
@@ -190,7 +192,8 @@ class Images(_Part[ImageState]):
         """Find what a name, a digest or an id means.
 
         Args:
-            text: In this order: a full id, the digest of an index or a manifest, a name, or the beginning of an id.
+            text: In this order: a full id, the digest of an index or a manifest, a name, or the beginning of an id or
+                of such a digest.
             platform: Choose the image for it. An image for an older variant, such as arm/v7 for arm64, is chosen only
                 if the index lists no better one. Without a platform, the image that best fits the host is chosen.
 
@@ -310,14 +313,23 @@ class Images(_Part[ImageState]):
         if (image := self.get(text) or self.get(f"sha256:{text}")) is not None:
             return self._by_id(image)
         if _ID.fullmatch(text):  # Earlier versions loaded names that look like ids.
-            return self._by_digest(Digest(text)) if text.startswith("sha256:") else None
+            return self._by_digest(Digest(f"sha256:{text.removeprefix('sha256:')}"))
         with suppress(Rejected):
             reference = parse(text)
             name = f"{reference.repository}@{reference.digest}" if reference.digest else reference.with_default_tag()
             if resolved := self.named(str(name)):
                 return resolved
-        image = self.by_prefix(f"sha256:{text.removeprefix('sha256:')}") if _HEX_PREFIX.fullmatch(text) else None
-        return self._by_id(image) if image else None
+        return self._by_prefix(text.removeprefix("sha256:")) if _HEX_PREFIX.fullmatch(text) else None
+
+    def _by_prefix(self, digits: str) -> Resolved | None:
+        """Resolve the beginning of an id, or else that of the digest of an index or a manifest."""
+        if image := self.by_prefix(f"sha256:{digits}"):
+            return self._by_id(image)
+        if len(digits) < _DIGEST_PREFIX_LENGTH_MIN:
+            return None
+        document = self.parts[MANIFEST.name].by_prefix(f"sha256:{digits}")
+        stored = document and (document.index or document.manifest)
+        return self._by_digest(stored.descriptor.digest) if stored else None
 
     def _by_id(self, image: ImageState) -> Resolved:
         """Return the target of all names of an image, or else their common manifest, or else the image alone.

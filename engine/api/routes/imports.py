@@ -33,6 +33,7 @@ from engine.reactors.settings import LiveSettings
 class _ImageBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     image: str
     repo_digests: tuple[str, ...]
+    requested_digests: tuple[str, ...] = ()
     parent: str = ""
 
 
@@ -77,7 +78,7 @@ def blueprint(
     async def image() -> Response:
         body = await decode_body(request, _ImageBody)
         state = store.views.images.find(body.image)
-        await images.registrar.add_digests(state.image_id, body.repo_digests, cause_of(request))
+        await images.registrar.add_digests(state.image_id, body.repo_digests, body.requested_digests, cause_of(request))
         parent = store.views.images.lookup(body.parent) if body.parent else None
         if parent is not None and parent.created_at < state.created_at:  # so there are no cycles
             record = RecordParent(image_id=state.image_id, parent=parent.image_id)

@@ -69,6 +69,10 @@ class ContainerdRoot:
                 names += [name] if "@" in name else [name, f"{name.rpartition(':')[0]}@{digest}"]
         return names_by_id
 
+    def requested_digests(self) -> set[str]:
+        """Return the names that were pulled by their digest. Only those have a record of their own."""
+        return {name for name in self._targets if "@" in name and not name.startswith("moby-dangling@")}
+
     def parents(self) -> dict[str, str]:
         """Return the id of the parent of each image that a commit or the classic builder has made."""
         parents = {}

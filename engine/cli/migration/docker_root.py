@@ -109,6 +109,10 @@ class DockerRoot:
         steps = {*self.parents().values()} - {container.get("Image") for container in self.containers()}
         return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
 
+    def requested_digests(self) -> set[str]:
+        """Return the repository digests that were pulled as such. Only containerd's store records that."""
+        return self._containerd.requested_digests()
+
     def contested_tags(self) -> dict[str, dict[str, str]]:
         """Return the tags that mean another image in each store, with the ids by storage driver."""
         classic = {name: image_id for image_id, names in self._classic_images().items() for name in names}

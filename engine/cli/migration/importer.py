@@ -231,7 +231,8 @@ class Importer:
             if self._is_dry_run:
                 self._images[name] = loaded["stream"].split()[-1]
         own, parent = (self._images.get(reference, reference) for reference in (name, image.record["Parent"]))
-        await self._post("image", {"Image": own, "RepoDigests": image.record["Digests"], "Parent": parent})
+        digests = {"RepoDigests": image.record["Digests"], "RequestedDigests": image.record["Requested"]}
+        await self._post("image", {"Image": own, "Parent": parent, **digests})
         return EXISTS if not is_new else IMPORTED if free == tags else f"{IMPORTED}, without the names that are in use"
 
     async def _volume(self, volume: DockerObject) -> str:

@@ -51,6 +51,7 @@ def describe_root(fields: RootFields) -> Document:
             "images": images,
             "contested_tags": root.contested_tags(),
             "parents": root.parents(),
+            "requested_digests": sorted(root.requested_digests()),
             "volumes": root.volumes(),
             "networks": root.networks(),
             "bridges": root.bridges(),

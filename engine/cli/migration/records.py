@@ -30,7 +30,8 @@ class DockerObject(NamedTuple):
     """An image, volume, network or container.
 
     Attributes:
-        record: What dockerd has stored. For an image `Id`, `Tags`, `Digests` and `Parent`.
+        record: What dockerd has stored. For an image `Id`, `Tags`, `Digests`, those of them that
+            were `Requested`, and `Parent`.
         needs: The objects without which it cannot be imported.
     """
 
@@ -70,7 +71,8 @@ class DockerObject(NamedTuple):
 def objects_of(root: Document, driver: str = "") -> list[DockerObject]:
     """Return the objects of `describe_root`, each after those that it needs. See `DockerRoot` for `driver`."""
     root = {**root, "containers": list(_with_unique_names(root["containers"], driver))}
-    images = {image.record["Id"]: image for image in _images(root["images"], root["parents"])}
+    requested = set(root.get("requested_digests", ()))
+    images = {image.record["Id"]: image for image in _images(root["images"], root["parents"], requested)}
     volumes = [DockerObject(ObjectKind.VOLUME, record["Name"], record) for record in root["volumes"]]
     networks = [DockerObject(ObjectKind.NETWORK, network["name"], network) for network in root["networks"]]
     names = {network["id"]: network["name"] for network in root["networks"]}
@@ -123,7 +125,7 @@ def _with_unique_names(containers: list[Document], driver: str) -> Iterator[Docu
             yield {"Error": reason, **container, "Name": ""}
 
 
-def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Iterator[DockerObject]:
+def _images(names: Mapping[str, list[str]], parents: Mapping[str, str], requested: set[str]) -> Iterator[DockerObject]:
     """Yield parents first. Only a parent without a name is kept as such, because `docker images` then hides it."""
     ancestors: dict[str, list[str]] = {image_id: [] for image_id in names}
     for image_id, found in ancestors.items():
@@ -133,6 +135,7 @@ def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Itera
         tags = sorted(name for name in names[image_id] if "@" not in name)
         nearest = next((ancestor for ancestor in ancestors[image_id] if ancestor in names), "")
         record = {"Id": image_id, "Tags": tags, "Digests": sorted({*names[image_id]} - {*tags})}
+        record["Requested"] = sorted(requested.intersection(names[image_id]))
         record["Parent"] = "" if names.get(nearest) else nearest
         yield DockerObject(ObjectKind.IMAGE, min(tags, default=image_id), record)
 

@@ -69,7 +69,8 @@ class ImageRegistrar:
                 await self._until_not_removing(image.image_id)
             try:
                 async with self.names_lock:
-                    naming = self._naming(images, names, target or Digest(images[0].image_id), is_requested)
+                    digest = target or Digest(images[0].image_id)
+                    naming = self._naming(images, names, digest, documents, is_requested)
                     await self._append((*images, *record_documents(documents), *naming, *also), cause)
             except Rejected as error:
                 if error.reason is not Reason.CONFLICT:
@@ -110,19 +111,28 @@ class ImageRegistrar:
                 sources = (RecordSource(image_id=image.image_id, reference=name) for image in images)
                 await self._append((*naming, *sources), cause)
 
-    async def add_digests(self, image_id: ImageID, names: Sequence[str], cause: Cause) -> None:
+    async def add_digests(
+        self, image_id: ImageID, names: Sequence[str], requested: Sequence[str], cause: Cause
+    ) -> None:
         """Give an image that was imported from Docker the `repository@digest` names that it had there.
 
-        Names that already exist are skipped. Raises Rejected.
+        `requested` are those of them that were pulled as such, and so keep the image from being dangling. Names that
+        already exist are skipped. Raises Rejected.
         """
-        references = [f"{name.repository}@{name.digest}" for name in map(parse, names) if name.digest]
+        requested_names = _digest_names(requested)
         async with self.names_lock:
-            free = [reference for reference in references if self._images.named(reference) is None]
+            free = [name for name in _digest_names(names) if self._images.named(name) is None]
             if free:
-                await self._set(self._targets(free, self._images.resolve(image_id).target), cause)
+                target = self._images.resolve(image_id).target
+                await self._set({name: replace(target, is_requested=name in requested_names) for name in free}, cause)
 
     def _naming(
-        self, images: Sequence[AddImage], names: Sequence[Reference], digest: Digest, is_requested: bool
+        self,
+        images: Sequence[AddImage],
+        names: Sequence[Reference],
+        digest: Digest,
+        documents: Documents,
+        is_requested: bool,
     ) -> Iterator[Command]:
         best = min(images, key=lambda image: rank(image.platform, self.host))
         target = Target(digest=digest, image_id=best.image_id)
@@ -130,10 +140,33 @@ class ImageRegistrar:
         if earlier is not None and rank(earlier.platform, self.host) < rank(best.platform, self.host):
             target = earlier.current_target
         targets = self._targets(map(str, names), target, is_requested=is_requested)
+        targets = self._former_digests(targets, documents) | targets
         built = [image.image_id for image in images if image.origin == BUILD]
         yield from change_names(self._images, targets, self._store.clock.now_ns(), built=built)
         for image in () if names else images:
             yield from keep_target(self._images, image.image_id, target)
+
+    def _former_digests(self, targets: Mapping[str, Target], documents: Documents) -> dict[str, Target]:
+        """Take the other platforms from the digests that tags leave behind, if their own image keeps the tag.
+
+        That image does not become dangling, so no prune would ever reach the other platforms of the former index.
+        """
+        listed = {entry.digest for index in documents.indexes for entry in index.entries}
+        narrowed = {}
+        for name, target in targets.items():
+            before = None if "@" in name else self._images.named(name)
+            if before is None or before.target.digest == target.digest:
+                continue
+            former = self._images.named(f"{parse(name).repository}@{before.target.digest}")
+            if former is None or former.target.is_requested:
+                continue
+            image_id = former.image.image_id
+            keeps_tag = image_id == target.image_id or former.digest in listed
+            has_other_tags = not targets.keys() >= set(self._images.names_with_target(former.target.digest).tags)
+            others = sorted({choice.image.image_id for choice in self._images.choices(former.target)} - {image_id})
+            if others and keeps_tag and not has_other_tags:
+                narrowed[former.name] = replace(former.current_target, without=(*former.target.without, *others))
+        return narrowed
 
     def _targets(self, names: Iterable[str], target: Target, *, is_requested: bool = False) -> dict[str, Target]:
         """Give names a target. A name that was requested stays so, and does not pass that on to another."""
@@ -154,3 +187,8 @@ class ImageRegistrar:
             return state.status is not ImageStatus.REMOVING
 
         await self._store.pump.outcome(IMAGE, image_id, settled)
+
+
+def _digest_names(texts: Iterable[str]) -> list[str]:
+    """Return the references that have a digest, in the canonical form `repository@digest`. Raises Rejected."""
+    return [f"{name.repository}@{name.digest}" for name in map(parse, texts) if name.digest]

@@ -873,3 +873,10 @@ async def test_the_way_back_can_end_without_a_container_that_does_not_start(
         await host.go_back(migrate.Step.START_DOCKER)
     await host.run("migrate-back", migrate.Step.START_DOCKER, force=True)
     assert "Warning: container db: no such device\nDocker is back" in capsys.readouterr().out
+
+
+def test_an_image_keeps_the_fact_that_it_was_pulled_by_its_digest() -> None:
+    pinned, implied = (f"docker.io/library/{name}@sha256:{'a' * 64}" for name in ("pinned", "tagged"))
+    root = {"images": {"sha256:1": [pinned, implied]}, "parents": {}, "volumes": [], "networks": [], "containers": []}
+    (image,) = records.objects_of({**root, "requested_digests": [pinned]})
+    assert (image.record["Digests"], image.record["Requested"]) == ([pinned, implied], [pinned])

@@ -766,3 +766,44 @@ async def test_a_false_variant_in_one_index_does_not_count_for_other_names(tmp_p
         await both(engine)
         for path in ("multi/json", f"{index}/json", f"multi:alone/json?platform={query}"):
             assert (await engine.ask("GET", f"/images/{path}"))[1].get("Id") == NATIVE.image_id
+
+
+async def test_the_short_digest_of_an_index_finds_and_removes_its_image(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    digits = multi(registry).removeprefix("sha256:")
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        for text in (digits[:12], f"sha256:{digits[:20]}", digits):
+            assert (await engine.ask("GET", f"/images/{text}/json"))[1]["Id"] == NATIVE.image_id
+        assert (await engine.ask("GET", f"/images/{digits[:6]}/json"))[0] == 404
+        assert (await engine.ask("DELETE", f"/images/{digits[:12]}"))[0] == 200
+        assert await listed(engine, "all=1") == []
+
+
+@pytest.mark.parametrize("has_other_tag", [False, True])
+async def test_a_prune_removes_the_other_platforms_of_a_former_index(tmp_path: Path, has_other_tag: bool) -> None:
+    """The new index has the same image for the host, which therefore keeps the former digest as a name."""
+    registry = MemoryRegistry()
+    former = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        if has_other_tag:
+            await engine.ask("POST", "/images/multi/tag?repo=multi&tag=old")
+        registry.push_index(NAME, "latest", {PLATFORM: NATIVE, OTHER_PLATFORM: on(OTHER_ARCHITECTURE, BASE)})
+        await engine.lines("POST", pull("multi"))
+        await engine.ask("POST", "/images/prune")
+        assert (await engine.ask("GET", f"/images/{FOREIGN.image_id}/json"))[0] == (200 if has_other_tag else 404)
+        assert (await engine.ask("GET", f"/images/multi@{former}/json"))[1]["Id"] == NATIVE.image_id
+
+
+@pytest.mark.parametrize("was_requested", [False, True])
+async def test_an_imported_image_that_was_pulled_by_digest_is_not_dangling(tmp_path: Path, was_requested: bool) -> None:
+    registry = MemoryRegistry()
+    name = f"docker.io/library/pinned@{multi(registry)}"
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi"))
+        body = {"Image": NATIVE.image_id, "RepoDigests": [name], "RequestedDigests": [name] if was_requested else []}
+        assert (await engine.ask("POST", "/imports/image", body))[0] == 200
+        await engine.ask("DELETE", "/images/multi")
+        await engine.ask("POST", "/images/prune")
+        assert len(await listed(engine)) == was_requested
