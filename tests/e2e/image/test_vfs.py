@@ -99,3 +99,11 @@ def test_an_engine_configured_for_overlays_says_why_it_cannot_use_them(inside: E
     inside.flags = ()
     inside.start()
     assert inside.out("run", "--rm", "busybox", "echo", "alive") == "alive"
+
+
+def test_a_commit_has_a_file_that_has_changed_but_kept_its_size_and_time(inside: Engine) -> None:
+    image = "busybox"
+    for version in ("1.0.1", "1.0.2"):
+        inside.cli("run", "--name", version, image, "sh", "-c", f"echo {version} > /v; touch -t 198001010000 /v")
+        image = inside.out("commit", version)
+        assert inside.out("run", "--rm", image, "cat", "/v") == version

@@ -70,7 +70,7 @@ def diff_archives(fields: DiffArchivesFields[str]) -> list[DiffArchive]:
 def archive_compared(writer: TreeWriter, upper: str, lowers: list[str]) -> None:
     """Write the differences of a complete tree from its layers as a layer. Files that vanish meanwhile are omitted."""
     root = os.fsencode(upper)
-    for path, kind in compared(upper, lowers):
+    for path, kind in compared(upper, lowers, with_contents=True):
         if kind == DELETED:
             directory, _, name = path[1:].rpartition(b"/")
             whiteout = directory + b"/" + WHITEOUT_PREFIX + name if directory else WHITEOUT_PREFIX + name
