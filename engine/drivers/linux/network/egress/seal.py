@@ -10,24 +10,31 @@ rule can check it.
 Source: bpf(2), tc-bpf(8), linux/bpf.h (struct __sk_buff), linux/pkt_cls.h.
 """
 
-import ctypes
 import socket
-import struct
 
 from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL, nla, nlmsg, rtnl
 
+from engine.drivers.linux.network import bpf
+from engine.drivers.linux.network.bpf import (
+    ADD,
+    CALL,
+    EXIT,
+    FRAME_POINTER,
+    JUMP_IF_EQUAL,
+    JUMP_UNLESS_EQUAL,
+    LOAD_WORD,
+    MOVE,
+    MOVE_REGISTER,
+    STORE_BYTE,
+)
 from engine.drivers.linux.network.netlink import transport
-from engine.drivers.linux.supervisor import kernel
 
 SEALS = {4: (12, 0xEF), 6: (8, 0xFF)}
 """By IP version: the offset of the source address in the header, and what its first byte is replaced with."""
 
-_PROG_LOAD, _TYPE_SCHED_CLS = 5, 3
-_LOAD_WORD, _STORE_BYTE, _MOVE, _MOVE_REGISTER, _ADD = 0x61, 0x72, 0xB7, 0xBF, 0x07
+_TYPE_SCHED_CLS = 3
 _LOAD_FROM_FRAME = 0x20
 """Reads a word of the packet that register 6 points to into register 0, and overwrites registers 1 to 5."""
-_JUMP_IF_EQUAL, _JUMP_UNLESS_EQUAL, _CALL, _EXIT = 0x15, 0x55, 0x85, 0x95
-_FRAME_POINTER = 10
 _SKB_PROTOCOL, _SKB_VLAN_PRESENT = 16, 20
 _SKB_STORE_BYTES = 9
 _PASS, _DROP = 0, 2
@@ -38,32 +45,31 @@ _CLSACT, _CLSACT_HANDLE, _INGRESS = 0xFFFFFFF1, 0xFFFF0000, 0xFFFFFFF2
 _DIRECT_ACTION = 1
 
 _PROGRAM = (
-    # (opcode, destination register, source register, offset, constant). A jump skips `offset` instructions.
-    (_MOVE_REGISTER, 6, 1, 0, 0),
+    (MOVE_REGISTER, 6, 1, 0, 0),
     (_LOAD_FROM_FRAME, 0, 0, 0, 0),
-    (_JUMP_IF_EQUAL, 0, 0, 19, _LINK_LOCAL_MAC_PREFIX),  # to drop
-    (_MOVE_REGISTER, 1, 6, 0, 0),
-    (_LOAD_WORD, 2, 1, _SKB_VLAN_PRESENT, 0),
-    (_JUMP_UNLESS_EQUAL, 2, 0, 16, 0),  # to drop
-    (_LOAD_WORD, 3, 1, _SKB_PROTOCOL, 0),
-    (_JUMP_IF_EQUAL, 3, 0, 12, _ARP),  # to pass
-    (_MOVE, 2, 0, 0, _ETHERNET_HEADER_BYTES + SEALS[4][0]),
-    (_STORE_BYTE, _FRAME_POINTER, 0, -1, SEALS[4][1]),
-    (_JUMP_IF_EQUAL, 3, 0, 3, _IPV4),  # to the call
-    (_JUMP_UNLESS_EQUAL, 3, 0, 10, _IPV6),  # to drop
-    (_MOVE, 2, 0, 0, _ETHERNET_HEADER_BYTES + SEALS[6][0]),
-    (_STORE_BYTE, _FRAME_POINTER, 0, -1, SEALS[6][1]),
+    (JUMP_IF_EQUAL, 0, 0, 19, _LINK_LOCAL_MAC_PREFIX),  # to drop
+    (MOVE_REGISTER, 1, 6, 0, 0),
+    (LOAD_WORD, 2, 1, _SKB_VLAN_PRESENT, 0),
+    (JUMP_UNLESS_EQUAL, 2, 0, 16, 0),  # to drop
+    (LOAD_WORD, 3, 1, _SKB_PROTOCOL, 0),
+    (JUMP_IF_EQUAL, 3, 0, 12, _ARP),  # to pass
+    (MOVE, 2, 0, 0, _ETHERNET_HEADER_BYTES + SEALS[4][0]),
+    (STORE_BYTE, FRAME_POINTER, 0, -1, SEALS[4][1]),
+    (JUMP_IF_EQUAL, 3, 0, 3, _IPV4),  # to the call
+    (JUMP_UNLESS_EQUAL, 3, 0, 10, _IPV6),  # to drop
+    (MOVE, 2, 0, 0, _ETHERNET_HEADER_BYTES + SEALS[6][0]),
+    (STORE_BYTE, FRAME_POINTER, 0, -1, SEALS[6][1]),
     # bpf_skb_store_bytes(skb, offset, &byte, 1, 0)
-    (_MOVE_REGISTER, 3, _FRAME_POINTER, 0, 0),
-    (_ADD, 3, 0, 0, -1),
-    (_MOVE, 4, 0, 0, 1),
-    (_MOVE, 5, 0, 0, 0),
-    (_CALL, 0, 0, 0, _SKB_STORE_BYTES),
-    (_JUMP_UNLESS_EQUAL, 0, 0, 2, 0),  # to drop
-    (_MOVE, 0, 0, 0, _PASS),
-    (_EXIT, 0, 0, 0, 0),
-    (_MOVE, 0, 0, 0, _DROP),
-    (_EXIT, 0, 0, 0, 0),
+    (MOVE_REGISTER, 3, FRAME_POINTER, 0, 0),
+    (ADD, 3, 0, 0, -1),
+    (MOVE, 4, 0, 0, 1),
+    (MOVE, 5, 0, 0, 0),
+    (CALL, 0, 0, 0, _SKB_STORE_BYTES),
+    (JUMP_UNLESS_EQUAL, 0, 0, 2, 0),  # to drop
+    (MOVE, 0, 0, 0, _PASS),
+    (EXIT, 0, 0, 0, 0),
+    (MOVE, 0, 0, 0, _DROP),
+    (EXIT, 0, 0, 0, 0),
 )
 
 
@@ -79,14 +85,7 @@ class _TrafficControl(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
 
 def load_program() -> int:
     """Load the filter's program, and return its descriptor. Raises OSError."""
-    instructions = b"".join(
-        struct.pack("<BBhi", opcode, source << 4 | destination, offset, constant)
-        for opcode, destination, source, offset, constant in _PROGRAM
-    )
-    code = ctypes.create_string_buffer(instructions, len(instructions))
-    licence = ctypes.create_string_buffer(b"Apache-2.0")
-    attributes = struct.pack("IIQQ", _TYPE_SCHED_CLS, len(_PROGRAM), ctypes.addressof(code), ctypes.addressof(licence))
-    return kernel.bpf(_PROG_LOAD, attributes)
+    return bpf.load(_TYPE_SCHED_CLS, _PROGRAM)
 
 
 def attach(route: socket.socket, index: int, program_fd: int) -> None:
