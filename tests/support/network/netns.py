@@ -32,6 +32,7 @@ from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.namespaces import NamespaceThread
 from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network.route_table import RouteTable
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from tests.deadlines import DEADLINE_S
 
@@ -298,6 +299,7 @@ async def open_world(
 ) -> AsyncIterator[World]:
     """Create the engine's host with a running driver, and an outside host connected by a cable that routes everything
     to it."""
+    assert not RouteTable.read().default_interface(), "this is the machine's network: use the fixture `namespace`"
     thread = NamespaceThread("test-world")
     thread.start()
     outside = await thread.call(lambda: namespaces.make_sandbox({}))
