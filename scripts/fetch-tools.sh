@@ -9,7 +9,7 @@
 #   restic            backs up a project, also to OpenSSH's sftp-server
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
-#   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
+#   iptables, ufw, firewalld, fail2ban   into a root of their own, which a test lays over a host of its own
 # With the argument `clients`, it fetches only the CLI and its plugins, for the demo. With `core`, it fetches what
 # `make test` needs.
 # Idempotent: existing programs are not fetched again. Needs apt-get and dpkg-deb; root only if package lists are
@@ -201,13 +201,13 @@ fetch_cosign || echo "no cosign: the tests of signatures will be skipped" >&2
 
 # With their configuration, and with the dependencies that this machine lacks.
 fetch_firewalls() (
-    [ ! -d "$tools/firewalls" ] || return 0
+    [ ! -e "$tools/firewalls/usr/bin/fail2ban-server" ] || return 0
     work=$(mktemp -d "$tools/firewalls.XXXXXX")
     trap 'rm -rf "$work"' EXIT
     cd "$work"
-    needed=$(apt-get -s install --no-install-recommends iptables ufw firewalld | awk '$1 == "Inst" {print $2}')
+    needed=$(apt-get -s install --no-install-recommends iptables ufw firewalld fail2ban | awk '$1 == "Inst" {print $2}')
     # shellcheck disable=SC2086 # a list of names
-    apt-get -o APT::Sandbox::User=root download -qq iptables ufw firewalld $needed || return 1
+    apt-get -o APT::Sandbox::User=root download -qq iptables ufw firewalld fail2ban $needed || return 1
     mkdir -p root/usr/lib root/usr/bin root/usr/sbin
     for folder in lib bin sbin; do ln -s "usr/$folder" "root/$folder"; done
     for package in *.deb; do
@@ -218,6 +218,7 @@ fetch_firewalls() (
         for suffix in "" -restore -save; do ln -sf xtables-nft-multi "root/usr/sbin/$program$suffix"; done
     done
     cp root/usr/share/ufw/iptables/*.rules root/usr/share/ufw/ufw.conf root/etc/ufw/ || return 1
+    rm -rf "$tools/firewalls"
     mv root "$tools/firewalls"
     echo firewalls
 )

@@ -103,7 +103,9 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         swarm.blueprint(backends.swarm, config),
         nodes.blueprint(backends.swarm, store.clock),
         secrets.blueprint(backends.swarm, store.clock, store.entropy),
-        services.blueprint(backends.swarm, store.clock, backends.nursery),
+        services.blueprint(
+            backends.swarm, store.clock, backends.nursery, backends.creation.closed_ports.service_warnings
+        ),
     )
 
 

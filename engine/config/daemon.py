@@ -257,7 +257,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     ip_masq: bool = True
     icc: bool = True
     userland_proxy: bool = True
-    filter_published_ports: bool = False
+    filter_published_ports: bool | None = None
     hold_ports: bool = False
     hold_ports_timeout_s: int = 30
     dns: tuple[str, ...] = ()
@@ -371,8 +371,6 @@ def _validate_rootless(config: DaemonConfig) -> None:
         raise ConfigError("userns-remap is not supported by a rootless engine, which has a user namespace already")
     if config.rootless and not config.userland_proxy:
         raise ConfigError("a rootless engine cannot publish ports without userland-proxy")
-    if config.filter_published_ports and (config.allow_direct_routing or not config.userland_proxy):
-        raise ConfigError("filter-published-ports needs userland-proxy, and cannot be used with allow-direct-routing")
 
 
 def _validate_port_holds(config: DaemonConfig) -> None:

@@ -235,7 +235,7 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "filter-published-ports",
         Kind.BOOLEAN,
-        "the host's firewall decides who reaches a container's published port; not for a swarm's routing mesh",
+        "the host's firewall decides who reaches a published port; if unset, it does not, and the engine warns of that",
         in_file_only=True,
     ),
     _option("userland-proxy", Kind.BOOLEAN, "published ports are reachable over loopback"),

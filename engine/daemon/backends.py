@@ -75,7 +75,7 @@ def create_backends(
         inspect_drivers=InspectDrivers(drivers.host, drivers.folders, drivers.rootfs),
         explainer=drivers.explainer,
         client_identifier=drivers.client_identifier,
-        creation=CreateOperations(store, reactors.creator, swarm, drivers.networks),
+        creation=CreateOperations(store, reactors.creator, swarm, drivers.networks, settings.config),
         containers=reactors.container_operations,
         container_pruner=ContainerPruner(store, reactors.container_operations, retention, sizes, reactors.dry_runs),
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),

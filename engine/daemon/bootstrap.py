@@ -601,7 +601,7 @@ def _networking(
                 ipv6=config.ip6tables,
                 direct_routing=config.allow_direct_routing,
                 accepted_mark=accepted_mark(config),
-                host_filters=config.filter_published_ports,
+                host_filters=bool(config.filter_published_ports),
             ),
             forwarding=config.ip_forward,
             forward_policy_drop=not config.ip_forward_no_drop,

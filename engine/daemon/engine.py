@@ -72,6 +72,7 @@ from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 from engine.reactors.container import shutdown
 from engine.reactors.container.reactor import SURVIVORS_S
+from engine.reactors.network.closed_ports import ClosedPorts
 from engine.reactors.network.joins import spec_of
 from engine.reactors.network.subnet_conflicts import subnet_conflicts
 from engine.reactors.plugin.nri import NriManager
@@ -320,6 +321,7 @@ class Engine:
             "sockets": lambda: checks.sockets(views, drivers.host, self._socket_files),
             "socket files": lambda: checks.deleted_sockets(drivers.host, self._own_socket_files),
             "subnets": lambda: subnet_conflicts(drivers.networks, views.networks),
+            "firewall": ClosedPorts(views, drivers.networks, config).conditions,
             "links": partial(lost_networks.lost_links, views, drivers.sandboxes),
             "shares": partial(checks.shares, views, drivers.host_paths),
             "plugins": partial(

@@ -163,19 +163,32 @@ def _reserve_ports(
 ) -> ReservePorts:
     network = default_route_network(networks)
     settings = network.settings if network is not None else NetworkSettings(name="", driver="")
-    requests = port_requests(
-        state.config.exposed_ports or {},
-        state.host.port_bindings or {},
-        state.host.publish_all_ports,
-        default_addresses=host_addresses(settings.options, has_ipv6=ephemeral.has_ipv6),
-    )
     return ReservePorts(
         container_id=state.container_id,
-        requests=tuple(replace(request, routed=_is_routed(settings, request)) for request in requests),
+        requests=_requests_on(state, settings, has_ipv6=ephemeral.has_ipv6),
         ephemeral_first=ephemeral.first,
         ephemeral_last=ephemeral.last,
         avoid=ephemeral.avoid,
     )
+
+
+def requested_ports(state: ContainerState, lookup: Callable[[str], NetworkState | None]) -> tuple[PortRequest, ...]:
+    """Return the host ports that the start of a container will publish, without the twins for IPv6."""
+    lookups = [(request, lookup(request.network_id or request.name)) for request in state.networks]
+    network = default_route_network((request, network) for request, network in lookups if network is not None)
+    if network is None or not network.settings.driver_record.publishes_ports:
+        return ()
+    return _requests_on(state, network.settings, has_ipv6=False)
+
+
+def _requests_on(state: ContainerState, settings: NetworkSettings, *, has_ipv6: bool) -> tuple[PortRequest, ...]:
+    requests = port_requests(
+        state.config.exposed_ports or {},
+        state.host.port_bindings or {},
+        state.host.publish_all_ports,
+        default_addresses=host_addresses(settings.options, has_ipv6=has_ipv6),
+    )
+    return tuple(replace(request, routed=_is_routed(settings, request)) for request in requests)
 
 
 def _is_routed(settings: NetworkSettings, request: PortRequest) -> bool:

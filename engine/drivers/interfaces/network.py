@@ -15,6 +15,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import NetworkDriver
 from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.aggregates.values.network.host_filter import HostFilter
 from engine.aggregates.values.network.interfaces import HostInterface, HostRoute
 from engine.lib.errors import DriverError
 
@@ -163,6 +164,14 @@ class NetworkReader(Protocol):
 
     async def rival_interfaces(self, specs: Sequence[NetworkSpec]) -> Mapping[NetworkID, str]:
         """Return the networks with a subnet that is routed to another interface than their bridge, with its name."""
+        ...
+
+    async def host_filter(self, *, read_again: bool = False) -> HostFilter:
+        """Return what the host's firewall says about ports.
+
+        Args:
+            read_again: Ask the firewall. Otherwise the result may lack a change of the last seconds.
+        """
         ...
 
     async def interfaces(self, *, addressed_only: bool = False) -> tuple[HostInterface, ...]:

@@ -28,6 +28,7 @@ from engine.aggregates.values.ids import ContainerID, short
 from engine.aggregates.values.image.platform import fallbacks
 from engine.aggregates.values.image.platform import parse as parse_platform
 from engine.aggregates.values.volume.secrets import masked, split_mounts
+from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.network import NetworkReader
 from engine.drivers.interfaces.plugins import LOG, PluginReader, exists
 from engine.eventlog.network_secrets import encrypt_attachment
@@ -45,6 +46,7 @@ from engine.planning.container.create import ContainerPlanner, Request
 from engine.reactors.container import ids
 from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.image.reactor import ImageReactor
+from engine.reactors.network.closed_ports import ClosedPorts
 from engine.reactors.network.subnet_conflicts import subnet_warnings
 from engine.reactors.settings import LiveSettings
 
@@ -238,8 +240,10 @@ class CreateOperations:
         creator: ContainerCreator,
         swarm: SwarmAccess,
         networks: NetworkReader,
+        config: DaemonConfig,
     ) -> None:
         self._networks = networks
+        self.closed_ports = ClosedPorts(store.views, networks, config)
         self._store = store
         self._creator = creator
         self._swarm = swarm
@@ -259,7 +263,8 @@ class CreateOperations:
         about_ids = default_range_warnings(request.host, state.host, state.mounts)
         about_networks = await self._network_warnings(container_id)
         about_seccomp = seccomp.option_warnings(security_option(state.host, "seccomp"))
-        return replace(created, warnings=(*created.warnings, *about_ids, *about_networks, *about_seccomp))
+        about_ports = await self.closed_ports.container_warnings(state)
+        return replace(created, warnings=(*created.warnings, *about_ids, *about_networks, *about_seccomp, *about_ports))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:
         """Warn of user-defined networks that are cut off. The API has no warnings in its answer to a start."""

@@ -69,9 +69,10 @@ class Side:
 
 
 @contextlib.asynccontextmanager
-async def two_hosts() -> AsyncIterator[tuple[World, Side, Side]]:
-    async with open_world() as world, contextlib.AsyncExitStack() as stack:
-        second = new_networking(NetworkingOptions(pool_size=1))
+async def two_hosts(*, host_filters: bool = False) -> AsyncIterator[tuple[World, Side, Side]]:
+    options = NetworkingOptions(pool_size=1, policy=Policy(host_filters=host_filters))
+    async with open_world(options) as world, contextlib.AsyncExitStack() as stack:
+        second = new_networking(options)
         with open("/proc/thread-self/ns/net") as home, namespaces.entered(world.outside_fd, home.fileno()):
             await stack.enter_async_context(running(second))
         near = await Side().begin(world, world.networking, 1, HOST_ADDRESS)
@@ -330,6 +331,35 @@ async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(
         assert await world.ask_tcp(-1, HOST_ADDRESS, 8080, within_s=30), "a process of the node is a client too"
         assert await near.overlays.call_roll(4096, two, DEADLINE_S) == {"8080/tcp"}
         assert await far.overlays.call_roll(4096, first, DEADLINE_S) == set()
+        assert await near.overlays.apply(DataPath()) == await far.overlays.apply(DataPath()) == {}
+
+
+async def test_only_the_firewall_of_the_entry_node_judges_a_client_of_a_filtered_mesh() -> None:
+    """A container on a bridge without the engine's group stands for a client outside."""
+    async with two_hosts(host_filters=True) as (world, near, far):
+        outside = await world.network(19, ipv6=True, options={"com.docker.network.bridge.enable_ip_masquerade": "0"})
+        client = await world.container(outside, 9)
+        subprocess.run(["ip", "link", "set", bridge_name(outside), "group", "7"], check=True)
+        gateway, key = await world.network(18), ContainerID(far.endpoint.container_id)
+        join = replace(world.plan_join(gateway, key, 2, interface="eth1"), default_route=True)
+        await far.networking.networks.create(gateway)
+        await far.networking.sandboxes.join(key, far.fd, [join])
+        await world.serve_tcp(far.fd, 80, address="::")
+        mesh = Mesh(vni=4096, mtu=1370, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
+        for side, other, port in (
+            (near, far, MeshPort(protocol="tcp", port=8080, remote={2: 1})),
+            (far, near, MeshPort(protocol="tcp", port=8080, local=((join.endpoint, 80),))),
+        ):
+            mesh = replace(mesh, ports=(port,), ipv6_ports=(port,))
+            assert await side.overlays.apply(DataPath(own=side.peer, peers=(other.peer,), port=4789, mesh=mesh)) == {}
+        assert await far.overlays.admit_ipv6(far.fd, join.endpoint, {"80/tcp"})
+        close = ["nft", "table inet own { chain input { type filter hook input priority 0; tcp dport 8080 drop; }; }"]
+        await world.inside(world.outside_fd, lambda: subprocess.run(close, check=True))
+        for entry, source in ((HOST_ADDRESS, client.address), (HOST_ADDRESS6, client.address6)):
+            assert (await world.ask_tcp(client.netns_fd, entry, 8080, within_s=30)).endswith(source)
+        subprocess.run(close, check=True)
+        for entry in (HOST_ADDRESS, HOST_ADDRESS6):
+            assert not await world.reaches(client.netns_fd, entry, 8080)
         assert await near.overlays.apply(DataPath()) == await far.overlays.apply(DataPath()) == {}
 
 

@@ -7,104 +7,20 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.network import namespaces
-from tests.deadlines import DEADLINE_S
-from tests.support.network.firewall_host import FirewallHost
-from tests.support.network.neighbour_host import HOST_ADDRESS, OUTSIDE_ADDRESS, neighbour, standing_in
+from tests.support.network.echo import socket_in
+from tests.support.network.neighbour_host import HOST_ADDRESS, OUTSIDE_ADDRESS
+from tests.support.network.site import WORKING, Site, connects, new_site, start
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
-WORKING = {"outgoing": True, "published": True, "sibling": True, "unpublished": False, "other network": False}
-
-
-class Site:
-    """A host with two containers on one network, a third on another, and a neighbouring host."""
-
-    def __init__(self, host: FirewallHost, outside: str) -> None:
-        self.host = host
-        self.outside = f"/run/netns/{outside}"
-
-    def start_containers(self) -> None:
-        self.host.cli("network", "create", "--subnet", "172.30.0.0/24", "yard")
-        for name, options in (
-            ("web", ("--network", "yard", "--ip", "172.30.0.80", "-p", "8080:80")),
-            ("sibling", ("--network", "yard")),
-            ("other", ()),
-        ):
-            script = "httpd -p 81; exec httpd -f"
-            self.host.cli("run", "-d", "--stop-signal", "KILL", "--name", name, *options, "busybox", "sh", "-c", script)
-
-    def namespace_of(self, container: str) -> str:
-        return f"/proc/{self.host.json(f'/containers/{container}/json')['State']['Pid']}/ns/net"
-
-    def paths(self) -> dict[str, bool]:
-        """Return which connections succeed."""
-        sibling = self.namespace_of("sibling")
-        return {
-            "outgoing": connects(sibling, OUTSIDE_ADDRESS, 9000),
-            "published": connects(self.outside, HOST_ADDRESS, 8080),
-            "sibling": connects(sibling, "172.30.0.80", 81),
-            "unpublished": connects(self.outside, "172.30.0.80", 81),
-            "other network": connects(self.namespace_of("other"), "172.30.0.80", 81),
-        }
-
-    def wait_until_working(self) -> None:
-        with contextlib.suppress(AssertionError):
-            self.host.wait_for(lambda: self.paths() == WORKING, 30)
-        assert self.paths() == WORKING
-
-    def run(self, script: str) -> str:
-        return self.host.in_namespace("sh", "-ec", script).stdout
-
-    def firewall_warnings(self) -> list[str]:
-        return [warning for warning in self.host.json("/info")["Warnings"] or () if "firewall" in warning]
-
-    def tear_down(self) -> None:
-        self.host.stop()
-        result = self.host.maintain("teardown")
-        assert (result.returncode, result.stderr) == (0, "")
-
-
-def socket_in(namespace: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
-    with open(namespace) as inside, open("/proc/thread-self/ns/net") as home:
-        with namespaces.entered(inside.fileno(), home.fileno()):
-            sock = socket.socket(type=kind)
-    sock.settimeout(DEADLINE_S)
-    return sock
-
-
-def connects(namespace: str, address: str, port: int) -> bool:
-    """The kernels answer, so the time limit does not depend on the machine's load."""
-    with socket_in(namespace) as client:
-        client.settimeout(0.2)
-        return client.connect_ex((address, port)) == 0
 
 
 @pytest.fixture
 def site() -> Iterator[Site]:
-    """The engine is not started yet."""
-    host = FirewallHost()
-    try:
-        host.in_namespace("sysctl", "-qe", "net.ipv4.ip_forward=0", "net.bridge.bridge-nf-call-iptables=1")
-        with neighbour(host) as outside:
-            outside.run("ip", "route", "add", "172.30.0.0/24", "via", HOST_ADDRESS)
-            with standing_in(outside.name):
-                server = socket.create_server((OUTSIDE_ADDRESS, 9000), backlog=4096)
-            with server:
-                yield Site(host, outside.name)
-        assert "Traceback" not in host.log.read_text()
-    finally:
-        print(host.log_tails())
-        host.close()
-
-
-def start(site: Site) -> None:
-    site.host.start()
-    site.host.load_busybox()
-    site.start_containers()
+    with new_site() as site:
+        yield site
 
 
 def test_ufw_and_the_chain_docker_user(site: Site) -> None:
@@ -166,23 +82,6 @@ def test_iptables_works_after_nft_has_loaded_a_saved_ruleset(site: Site, header:
     site.host.wait_for(lambda: "COMMIT" in site.run("iptables-save -t filter || true"))
     site.run("iptables -F FORWARD")
     site.wait_until_working()
-
-
-def test_published_ports_can_be_left_to_ufw(site: Site) -> None:
-    config = site.host.root / "daemon.json"
-    config.write_text('{"filter-published-ports": true}')
-    site.host.flags = ("--config-file", str(config))
-    site.run("ufw --force enable")
-    start(site)
-    site.host.wait_for(lambda: site.paths() == {**WORKING, "published": False})
-    assert connects(f"/run/netns/{site.host.name}", "127.0.0.1", 8080)
-    assert connects(site.namespace_of("other"), HOST_ADDRESS, 8080)
-    site.run("ufw allow 8080/tcp")
-    with standing_in(Path(site.outside).name):
-        connection = socket.create_connection((HOST_ADDRESS, 8080), timeout=2 * DEADLINE_S)
-    with connection:
-        connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
-        assert connection.recv(4) == b"HTTP"
 
 
 def test_firewalld(site: Site) -> None:

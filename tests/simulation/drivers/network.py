@@ -12,6 +12,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
 from engine.aggregates.values.network.egress import Address, Attempt, EgressPolicy
 from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.aggregates.values.network.host_filter import HostFilter
 from engine.aggregates.values.network.interfaces import HostInterface, HostRoute
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NO_NAMES, Join, LinkAliases, NameRecord, NetworkInventory, NetworkSpec
@@ -70,6 +71,9 @@ class SimulatedNetworks:
 
     async def rival_interfaces(self, specs: Sequence[NetworkSpec]) -> Mapping[NetworkID, str]:
         return {}
+
+    async def host_filter(self, *, read_again: bool = False) -> HostFilter:
+        return HostFilter()
 
     async def interfaces(self, *, addressed_only: bool = False) -> tuple[HostInterface, ...]:
         await trio.lowlevel.checkpoint()

@@ -255,7 +255,7 @@ def _shared_app() -> EngineApp:
         swarm.blueprint(access, current("settings.config")),
         nodes.blueprint(access, clock),
         secrets.blueprint(access, clock, current("store.entropy")),
-        services.blueprint(access, clock, nursery),
+        services.blueprint(access, clock, nursery, _no_port_warnings),
         networks.blueprint(current("networks"), current("connections"), current("store.views")),
         volumes.blueprint(current("volumes"), access, data_root="/var/lib/ishmael"),
         lifecycle.blueprint(
@@ -313,3 +313,8 @@ def on_hosts(random: Random) -> Iterator[None]:
         patch("engine.eventlog.write.recorder.WAL_BYTES", 0),
     ):
         yield
+
+
+async def _no_port_warnings(_spec: object) -> list[str]:
+    """A simulated host has no firewall."""
+    return []

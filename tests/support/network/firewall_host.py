@@ -1,4 +1,4 @@
-"""An engine on a host of its own that has iptables, ufw and firewalld.
+"""An engine on a host of its own that has iptables, ufw, firewalld and fail2ban.
 
 The host is a mount namespace in which the unpacked packages lie over /usr and /etc, with its own /run and system bus.
 Nothing is installed on the machine, and the programs see only the engine's network namespace.

@@ -2,7 +2,7 @@
 
 import contextlib
 import itertools
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -39,7 +39,12 @@ TASKS_PER_STEP = 500
 """This many tasks are serialized before other requests get a turn."""
 
 
-def blueprint(swarm: SwarmAccess, clock: Clock, nursery: trio.Nursery) -> Blueprint:
+def blueprint(
+    swarm: SwarmAccess,
+    clock: Clock,
+    nursery: trio.Nursery,
+    port_warnings: Callable[[ServiceSpec], Awaitable[list[str]]],
+) -> Blueprint:
     """Return the routes. Logs are collected from the nodes in the nursery."""
     routes = Blueprint("services", __name__)
 
@@ -48,7 +53,7 @@ def blueprint(swarm: SwarmAccess, clock: Clock, nursery: trio.Nursery) -> Bluepr
         services = await swarm.services()
         spec = await decode_body(request, ServiceSpec)
         document: dict[str, object] = {"ID": await services.create(spec, _registry_options(), cause_of(request))}
-        if warnings := services.warnings + request.warnings:
+        if warnings := services.warnings + await port_warnings(spec) + request.warnings:
             document["Warnings"] = warnings
         return json_response(document, 201)
 
@@ -67,6 +72,7 @@ def blueprint(swarm: SwarmAccess, clock: Clock, nursery: trio.Nursery) -> Bluepr
             await services.roll_back(service, version, cause_of(request))
         else:
             await services.update(service, version, spec, _registry_options(), revision, cause_of(request))
+            services.warnings += await port_warnings(spec)
         return json_response({"Warnings": services.warnings + request.warnings or None})
 
     @routes.delete("/services/<reference>")

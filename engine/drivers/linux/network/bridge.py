@@ -28,6 +28,7 @@ from engine.aggregates.values.network.drivers import (
     OVERLAY_BRIDGE,
     NetworkDriver,
 )
+from engine.aggregates.values.network.host_filter import HostFilter
 from engine.aggregates.values.network.interfaces import HostInterface, HostRoute
 from engine.aggregates.values.swarm.cluster import ID_LENGTH
 from engine.drivers.interfaces.network import NetworkInventory, NetworkSpec
@@ -237,6 +238,13 @@ class LinuxNetworks:
             for subnet, gateway in zip(spec.subnets, spec.gateways, strict=True)
             if spec.driver == "bridge" and (rival := routes.rival(bridge_name(spec), subnet, gateway))
         }
+
+    async def host_filter(self, *, read_again: bool = False) -> HostFilter:
+        kernel = self._kernel
+        if read_again:
+            await kernel.host.call(kernel.host_firewall.read_input_rules)
+        rules = kernel.host_firewall.input_rules
+        return HostFilter(rules=rules, mesh_ports=kernel.mesh_ports, kernel_failure=kernel.reinjection_failure)
 
     async def interfaces(self, *, addressed_only: bool = False) -> tuple[HostInterface, ...]:
         """Return the host's interfaces that are up, with their addresses, without IPv6 link-local ones."""

@@ -19,7 +19,7 @@ from engine.drivers.linux.network import marks
 from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, icc_of, rules_of
 from engine.drivers.linux.network.egress.rules import FAMILIES
 from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
-from engine.drivers.linux.network.firewall import host_firewall
+from engine.drivers.linux.network.firewall import host_firewall, reinjection
 from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
@@ -35,6 +35,7 @@ from engine.lib.errors import DriverError, ErrorKind
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
 OPENING, PARENT_LINK, ROUTE = "link opening", "parent interface", "bridge route"
 SWARM_TABLE = "swarm firewall table"
+REINJECTION_ROUTE = "route for filtered ports"
 POLL_S = 5.0
 
 
@@ -69,6 +70,7 @@ class LinuxNetworkInspector:
         differences = [
             *self._bridges(ledger, by_name),
             *self._routes(ledger, by_name),
+            *self._reinjection_routes(),
             *self._veths(ledger, by_name),
             *self._kernel.firewall.inspect(_rules(ledger.networks), _changing_bridges(ledger)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
@@ -168,6 +170,13 @@ class LinuxNetworkInspector:
                     differences.append(_difference(ROUTE, Deviation.MISSING, subject, spec.network_id))
         self._has_replaced_route = has_replaced_route
         return differences
+
+    def _reinjection_routes(self) -> list[Difference]:
+        return [
+            _difference(REINJECTION_ROUTE, Deviation.MISSING, family)
+            for family in self._kernel.policy.reinjected
+            if reinjection.can_have_route(family) and not reinjection.has_route(self._kernel.route, family)
+        ]
 
     def _own_links(self, by_name: dict[str, Link]) -> list[Link]:
         """Return the links with this engine's mark. All others belong to somebody else, whatever their names."""
@@ -277,6 +286,8 @@ class LinuxNetworkInspector:
                 bridge, subnet = difference.subject.split()
                 if link := links.find(self._kernel.route, bridge):
                     transport.transact(self._kernel.route, [links.new_route(link.index, subnet, "")])
+            case "route for filtered ports":
+                reinjection.add_route(self._kernel.route, difference.subject)
             case "link opening":
                 self._kernel.firewall.close_between(difference.subject)
             case "published port" if difference.deviation is Deviation.STRAY:

@@ -19,11 +19,14 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.sysctls import sysctl_path
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED
+from engine.aggregates.values.network.ports import PortRange
 from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.host import listing
 from engine.drivers.linux.host.cgroups import mapped_ids
 from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.egress.tables import EgressTables
+from engine.drivers.linux.network.firewall import reinjection
+from engine.drivers.linux.network.firewall.drift import Scratch
 from engine.drivers.linux.network.firewall.firewall import DisabledFirewall, Firewall, NftablesFirewall
 from engine.drivers.linux.network.firewall.host_firewall import HostFirewall
 from engine.drivers.linux.network.firewall.libnftables import Nftables
@@ -107,6 +110,7 @@ class Kernel:
         self._stale_flows: StaleFlows | None = None
         self.swarm_tables: dict[tuple[str, str], str] = {}
         """The text that has written each table of a swarm's data path, by family and name."""
+        self.mesh_ports: tuple[PortRange, ...] = ()
         self.egress = EgressTables(options.engine_id, self.open_nft)
         self._nft: Nftables | None = None
         self.pool_sysctls: dict[str, str] = {}
@@ -117,6 +121,10 @@ class Kernel:
         self._firewall: Firewall | None = None
         self._deletions: LinkDeletions | None = None
         self.ipv6 = False
+        self.policy = options.policy
+        """The policy of the options, reduced to what this kernel can do."""
+        self.reinjection_failure = ""
+        """Why the host's firewall can judge the clients of published ports only through the relay, if that is so."""
         self.network_names: dict[NetworkID, str] = {}
         """Collected from every specification, because the resolver also answers `name.network`."""
 
@@ -204,6 +212,9 @@ class Kernel:
         self._deletions = LinkDeletions()
         options = self.options
         policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)
+        if policy.host_filters and options.firewall and self.uplink is None:
+            policy = self._with_reinjection(policy)
+        self.policy = policy
         self._firewall = (
             NftablesFirewall(policy, options.engine_id, self.stale_flows.port_changed, self.stale_flows.rules_restored)
             if options.firewall
@@ -215,10 +226,28 @@ class Kernel:
         if self.options.prepared:
             self.prepare()
 
+    def _with_reinjection(self, policy: Policy) -> Policy:
+        """Try reinjection in an empty namespace, and return the policy with it if the kernel supports it."""
+        wanted = msgspec.structs.replace(policy, reinjected=tuple(filter(reinjection.can_have_route, policy.families)))
+        try:
+            with contextlib.closing(Scratch()) as scratch:
+                scratch.check_reinjection(wanted)
+        except DriverError as error:
+            self.reinjection_failure = error.message
+        except OSError as error:
+            self.reinjection_failure = f"the kernel refuses a route with an eBPF program: {error.strerror}"
+        else:
+            return wanted
+        return policy
+
     def prepare(self) -> None:
         """Write what belongs to no network: static rules, forwarding. Idempotent."""
+        for family in self.policy.reinjected:
+            with contextlib.suppress(OSError):  # The inspector reports a missing route, and tries again.
+                reinjection.add_route(self.route, family)
         self.firewall.prepare()
         if self.options.firewall:
+            self._delete_reinjection_routes(keep=self.policy.reinjected)
             self.open_nft()  # It is opened early; see `Nftables`.
         if not self.options.forward_policy_drop:
             self.firewall.clear_forward_policy_drop()
@@ -238,7 +267,14 @@ class Kernel:
         for family in self.firewall.dropping_families():
             namespaces.write_sysctls({"net.ipv4.ip_forward" if family == "ip" else "net.ipv6.conf.all.forwarding": "0"})
         self.firewall.delete_tables()
+        if self.options.firewall:
+            self._delete_reinjection_routes(keep=())
         return True
+
+    def _delete_reinjection_routes(self, keep: Sequence[str]) -> None:
+        for family in self.policy.families:
+            if family not in keep:
+                reinjection.delete_route(self.route, family)
 
     def enable_ipv6_forwarding(self) -> None:
         """Turn on forwarding of IPv6, if the options allow it.

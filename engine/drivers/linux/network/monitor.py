@@ -18,6 +18,7 @@ from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
+from engine.drivers.linux.network.firewall.reinjection import LOOPBACK_INDEX
 from engine.drivers.linux.network.firewall.ruleset import TABLE
 from engine.drivers.linux.network.netlink import transport
 from engine.drivers.linux.network.netlink.nftables import AnyObject
@@ -146,7 +147,7 @@ class Monitor:
             await wait_for(self._netfilter)
 
     async def _read_links(self, earlier: dict[int, nlmsg]) -> bool:
-        """Collect the links that are gone, down or detached. Return whether a bridge has lost an address or a route."""
+        """Collect links that are gone, down or detached. Return whether a bridge or lo lost an address or a route."""
         lost_address = False
         messages = await _read(self._route, self._route_decoder)
         bridges = set(self.bridges.copy().values())
@@ -154,7 +155,7 @@ class Monitor:
             kind = message["header"]["type"]
             index = message.get_attr("RTA_OIF") if isinstance(message, _Route) else message.get("index")
             if kind in (rtnl.RTM_DELADDR, rtnl.RTM_DELROUTE):
-                lost_address |= index in bridges
+                lost_address |= index in bridges or index == LOOPBACK_INDEX
             elif kind == rtnl.RTM_NEWROUTE and message["header"]["flags"] & NLM_F_REPLACE:
                 destination = f"{message.get_attr('RTA_DST')}/{message['dst_len']}"
                 lost_address |= any(destination in subnets for subnets in self.subnets.copy().values())

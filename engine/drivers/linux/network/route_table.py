@@ -39,6 +39,11 @@ class RouteTable:
         """Return the names of the interfaces that have a route."""
         return {entry.interface for entry in self._entries}
 
+    def default_interface(self) -> str:
+        """Return the interface of the default route, preferably that of IPv4; "" if there is none."""
+        usable = (entry for entry in self._entries if not entry.flags & _RTF_REJECT)
+        return next((entry.interface for entry in usable if not entry.prefix_length), "")
+
     def routes(self, ignored_links: Collection[str] = ()) -> Iterator[HostRoute]:
         """Yield the routes that lead somewhere, except default routes and the subnets of `ignored_links`."""
         for entry in self._entries:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.drivers.linux.network import namespaces
-from engine.drivers.linux.network.firewall import ruleset
+from engine.drivers.linux.network.firewall import reinjection, ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import MESH_LINK, TABLE, USER_CHAIN, BridgeRules
 from engine.drivers.linux.network.netlink import links, transport
@@ -27,7 +27,7 @@ from engine.lib.files import closing_fd
 from engine.lib.gocompat import regexp
 
 ELEMENT, RULE, PART, TABLE_PART = "firewall element", "firewall rule", "firewall part", "firewall table"
-_PUBLISHED = ("published_any", "published_at", "opened")
+_PUBLISHED = ("published_any", "published_at", "ports_any", "ports_at", "opened")
 _ADDRESS = regexp.compile(r"\d+\.\d+\.\d+\.\d+|.*:.*")
 
 
@@ -103,6 +103,14 @@ class Scratch:
             if elements:
                 nft.apply(elements)
             return read(nft, policy.families)
+
+    def check_reinjection(self, policy: ruleset.Policy) -> None:
+        """Raise DriverError or OSError unless the kernel accepts the rules and routes for `policy.reinjected`."""
+        with self._entered() as nft, transport.open_socket(transport.ROUTE) as route:
+            nft.apply(ruleset.base(policy))
+            transport.transact(route, [links.set_up(reinjection.LOOPBACK_INDEX)])
+            for family in policy.reinjected:
+                reinjection.add_route(route, family)
 
     def definitions(self, table: tuple[str, str], commands: str) -> set[str]:
         """Return the chains, maps and sets that `commands` write into a table, given as family and name."""

@@ -1,4 +1,4 @@
-"""The engine's zone in firewalld, which rejects the packets of interfaces that it does not know.
+"""The engine's zone in firewalld, which rejects the packets of interfaces that it does not know; and the open ports.
 
 Like dockerd, the engine has a zone that accepts everything from its bridges, and a policy that accepts everything to
 them. The engine's nftables rules still decide about these packets. Zone and policy are permanent, because firewalld
@@ -8,14 +8,17 @@ Source: firewalld.dbus(5).
 """
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from jeepney import DBusAddress, DBusErrorResponse, MessageFlag, new_method_call
 from jeepney.io.blocking import DBusConnection, open_dbus_connection
 from jeepney.wrappers import unwrap_msg
 
-from engine.lib.errors import DriverError
+from engine.aggregates.values.network.host_filter import Access, InputRule, InputRules
+from engine.aggregates.values.network.ports import PortRange, parse_port_range
+from engine.lib.errors import DriverError, Rejected
+from engine.lib.gocompat import regexp
 
 TABLE = ("inet", "firewalld")
 """This table exists while firewalld filters this namespace with nftables. iptables.py serves its other backend."""
@@ -25,6 +28,7 @@ _MAIN = DBusAddress(_PATH, _NAME, _NAME)
 _ZONES = _MAIN.with_interface(f"{_NAME}.zone")
 _CONFIG = DBusAddress(f"{_PATH}/config", _NAME, f"{_NAME}.config")
 _TIMEOUT_S = 30.0
+_RICH_RULE = regexp.compile(r' (?:service name="([^"]+)"|port port="([^"]+)" protocol="([^"]+)").* accept\b')
 _ZONE_SETTINGS = {"target": ("s", "ACCEPT"), "description": ("s", "The bridges of Ishmael's networks")}
 _POLICY_SETTINGS = {
     "target": ("s", "ACCEPT"),
@@ -56,6 +60,38 @@ class Firewalld:
     def remove(self, interface: str) -> None:
         if interface in self._members():
             self._call(_ZONES, "removeInterface", ZONE, interface)
+
+    def input_rules(self, uplink: str) -> InputRules:
+        """Return the ports that are open now. The zone of the interface `uplink` judges the clients from outside."""
+        zone = (uplink and self._call(_ZONES, "getZoneOfInterface", uplink)) or self._call(_MAIN, "getDefaultZone")
+        settings = self._settings(_ZONES, "getZoneSettings2", zone)
+        rules = list(self._zone_rules(settings, Access.OPEN))
+        for other in self._call(_ZONES, "getActiveZones").keys() - {zone, ZONE}:
+            rules += self._zone_rules(self._settings(_ZONES, "getZoneSettings2", other), Access.RESTRICTED)
+        default = Access.OPEN if settings.get("target") == "ACCEPT" else Access.CLOSED
+        return InputRules(firewall="firewalld", zone=zone, rules=tuple(rules), default=default)
+
+    def _zone_rules(self, settings: Mapping[str, Any], access: Access) -> Iterator[InputRule]:
+        for rich_rule in settings.get("rules_str", ()):
+            if match := _RICH_RULE.search(rich_rule):
+                allowed = {"services": [match[1]]} if match[1] else {"ports": [(match[2], match[3])]}
+                rule_access = Access.RESTRICTED if " source " in rich_rule else access
+                yield from (InputRule(ports, rule_access) for ports in self._ports(allowed, set()))
+        yield from (InputRule(ports, access) for ports in self._ports(settings, set()))
+
+    def _ports(self, settings: Mapping[str, Any], seen_services: set[str]) -> Iterator[PortRange]:
+        """Yield the ports of a zone or a service, with those of the services that it names."""
+        ports = [*settings.get("ports", ()), *(("1-65535", protocol) for protocol in settings.get("protocols", ()))]
+        for numbers, protocol in ports:
+            with contextlib.suppress(Rejected):  # A port has a name, or its protocol is not one of containers.
+                yield parse_port_range(f"{numbers}/{protocol}")
+        for service in (*settings.get("services", ()), *settings.get("includes", ())):
+            if service not in seen_services:
+                seen_services.add(service)
+                yield from self._ports(self._settings(_MAIN, "getServiceSettings2", service), seen_services)
+
+    def _settings(self, address: DBusAddress, method: str, name: str) -> dict[str, Any]:
+        return {key: value for key, (_, value) in self._call(address, method, name).items()}
 
     def delete_zone(self) -> None:
         """Delete the zone and the policy, if they exist."""

@@ -1,7 +1,8 @@
 """Makes the host's other firewalls leave the packets of containers to the engine's own rules.
 
-Owns: the engine's rules in iptables, its zone in firewalld, and the report of chains that it cannot open. Everything
-here may wait for another program, so it runs on a thread of its own, and never on the one that starts containers.
+Owns: the engine's rules in iptables, its zone in firewalld, the report of chains that it cannot open, and the list of
+the ports that ufw or firewalld opens. Everything here may wait for another program, so it runs on a thread of its own,
+and never on the one that starts containers.
 """
 
 import contextlib
@@ -12,9 +13,11 @@ from functools import cached_property
 from typing import Any
 
 from engine.aggregates.values.drift import Deviation, Difference
-from engine.drivers.linux.network.firewall import firewalld, foreign_chains, iptables
+from engine.aggregates.values.network.host_filter import InputRules
+from engine.drivers.linux.network.firewall import firewalld, foreign_chains, iptables, ufw
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK, TABLE, USER_CHAIN, BridgeRules
+from engine.drivers.linux.network.route_table import RouteTable
 from engine.lib import shell
 from engine.lib.errors import DriverError
 
@@ -36,6 +39,8 @@ class HostFirewall:
         self._families = families
         self.needs_polling = False
         """Whether there are rules whose changes netlink does not report."""
+        self.input_rules: InputRules | None = None
+        """The list of ufw or firewalld when it was last read, which `inspect` does. Any thread may read it."""
 
     @cached_property
     def _nft(self) -> Nftables:
@@ -61,6 +66,16 @@ class HostFirewall:
         with _logged():
             self._tell_firewalld(lambda daemon: daemon.remove(bridge))
 
+    def read_input_rules(self) -> None:
+        self._read_input_rules([table for _, table in self._iptables()])
+
+    def _read_input_rules(self, tables: Sequence[Sequence[str]]) -> None:
+        rules = ufw.input_rules(tables)
+        if rules is None and firewalld.TABLE in self._tables():
+            with _logged(), contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
+                rules = daemon.input_rules(RouteTable.read().default_interface())
+        self.input_rules = rules
+
     def teardown(self) -> None:
         """Remove everything that the engine has added. Raises DriverError."""
         for program, table in self._iptables():
@@ -77,7 +92,9 @@ class HostFirewall:
         differences = []
         managed: set[tuple[str, str]] = set()
         subnets = [subnet for network in networks if not network.internal for subnet in network.subnets]
-        for program, table in self._iptables():
+        tables = dict(self._iptables())
+        self._read_input_rules(list(tables.values()))
+        for program, table in tables.items():
             if iptables.plan_installation(table):
                 subject = f"{program} {iptables.CHAIN}"
                 differences.append(Difference(kind=IPTABLES_CHAIN, deviation=Deviation.MISSING, subject=subject))

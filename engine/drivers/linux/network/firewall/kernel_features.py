@@ -57,6 +57,8 @@ FEATURES = (
     Feature("fib for IPv6", "CONFIG_NFT_FIB_IPV6", "nft_fib_ipv6", r"\bip6 ishmael.* fib ", "ip6", "fib daddr type 2"),
     Feature("fib for inet", "CONFIG_NFT_FIB_INET", "nft_fib_inet", r"inet ishmael.* fib ", "inet", "fib daddr type 2"),
     Feature("reject", "CONFIG_NFT_REJECT", "nft_reject_inet", r"\breject\b", "inet", "reject"),
+    Feature("dup for IPv4", "CONFIG_NFT_DUP_IPV4", "nft_dup_ipv4", r"\bip ishmael.* dup ", "ip", "dup to 127.0.0.1"),
+    Feature("dup for IPv6", "CONFIG_NFT_DUP_IPV6", "nft_dup_ipv6", r"\bip6 ishmael.* dup ", "ip6", "dup to ::1"),
     Feature("numgen", "CONFIG_NFT_NUMGEN", "nft_numgen", r"\bnumgen ", "ip", "numgen inc mod 2 1"),
 )
 

@@ -8,7 +8,7 @@ import errno
 import ipaddress
 import socket
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -27,6 +27,8 @@ _NEW, _GET, _DELETE = (
     NFNL_SUBSYS_NFTABLES << 8 | kind
     for kind in (nftsocket.NFT_MSG_NEWSETELEM, nftsocket.NFT_MSG_GETSETELEM, nftsocket.NFT_MSG_DELSETELEM)
 )
+_KEY_SETS = {"published_any": "ports_any", "published_at": "ports_at"}
+"""The sets that repeat the keys of the maps. A key too many there costs a packet a detour, and opens nothing."""
 _ELEMENTS_AT_ONCE = 256
 """A list of elements is an attribute, whose length has 16 bits."""
 
@@ -91,7 +93,7 @@ def _message(family: int, name: str, elements: Sequence[Any] = ()) -> nlmsg:
 
 
 def _requests(kind: int, flags: int, publications: Sequence[Publication]) -> list[bytes]:
-    """Return messages with many elements each."""
+    """Return the messages about the elements of these publications."""
     groups: dict[tuple[int, str], list[Any]] = {}
     for publication in publications:
         family, name, key = _location(publication)
@@ -101,6 +103,21 @@ def _requests(kind: int, flags: int, publications: Sequence[Publication]) -> lis
             target = inside + struct.pack(">H2x", publication.port.container_port)
             element.append(("NFTA_SET_ELEM_DATA", _value(target)))
         groups.setdefault((family, name), []).append({"attrs": element})
+    return _encoded(kind, flags, groups)
+
+
+def _key_requests(kind: int, publications: Sequence[Publication]) -> list[bytes]:
+    """Return the messages that make `_KEY_SETS` have the keys (`_NEW`) or lack them, whatever the sets have now."""
+    groups: dict[tuple[int, str], list[Any]] = {}
+    for family, name, key in dict.fromkeys(map(_location, publications)):
+        if name in _KEY_SETS:
+            groups.setdefault((family, _KEY_SETS[name]), []).append({"attrs": [("NFTA_SET_ELEM_KEY", _value(key))]})
+    additions = _encoded(_NEW, NLM_F_CREATE, groups)
+    return additions if kind == _NEW else additions + _encoded(_DELETE, 0, groups)
+
+
+def _encoded(kind: int, flags: int, groups: Mapping[tuple[int, str], Sequence[Any]]) -> list[bytes]:
+    """Return messages with many elements each. `groups` has the elements by family and name of their map or set."""
     return [
         transport.encoded(_message(family, name, elements[first : first + _ELEMENTS_AT_ONCE]), kind, flags)
         for (family, name), elements in groups.items()
@@ -139,10 +156,16 @@ def publish(
     if changed := [publication for publication in publications if targets.get(publication.key) != publication.target]:
         withdraw(netfilter, changed)
         _add(netfilter, changed)
+    transport.batch(netfilter, _key_requests(_NEW, publications))
 
 
 def _add(netfilter: socket.socket, publications: Sequence[Publication]) -> None:
-    transport.batch(netfilter, _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications))
+    additions = _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications)
+    transport.batch(netfilter, additions + _key_requests(_NEW, publications))
+
+
+def _delete(netfilter: socket.socket, publications: Sequence[Publication]) -> None:
+    transport.batch(netfilter, _requests(_DELETE, 0, publications) + _key_requests(_DELETE, publications))
 
 
 def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> None:
@@ -150,7 +173,7 @@ def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> N
     if not publications:
         return
     try:
-        transport.batch(netfilter, _requests(_DELETE, 0, publications))
+        _delete(netfilter, publications)
     except transport.NetlinkError as error:
         if error.errno != errno.ENOENT:
             raise
@@ -158,7 +181,7 @@ def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> N
         return
     for publication in publications:
         try:
-            transport.batch(netfilter, _requests(_DELETE, 0, [publication]))
+            _delete(netfilter, [publication])
         except transport.NetlinkError as error:
             if error.errno != errno.ENOENT:
                 raise

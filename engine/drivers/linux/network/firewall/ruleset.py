@@ -9,6 +9,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from engine.drivers.linux.network.firewall import reinjection
+
 TABLE = "ishmael"
 JUDGED = 0x40000000
 """The bit of a packet's mark with which link_rules.py allows it to pass between two containers of a bridge.
@@ -27,6 +29,10 @@ PAST_THE_BRIDGE = "ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f"
 and settings apply. No honest packet of IP has them."""
 USER_CHAIN = "user"
 """Checked first for every forwarded packet. The host's administrator fills it, and the engine never writes to it."""
+ADMITTED = "meta priority 1535:0"
+"""Matches the first packet of a connection after the host's input chains have accepted it."""
+ADMISSION_HOOK = "type filter hook input priority 2147483646"
+"""After every other input chain, and just before connection tracking would keep the flow without a translation."""
 
 
 class BridgeRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,14 +70,16 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
         ipv6: Whether there are rules for IPv6.
         direct_routing: Every host interface is trusted.
         accepted_mark: The (value, mask) of packets that may reach any port of a container.
-        host_filters: Packets from other hosts are not DNATed, so they pass the host's input chains on their way to the
-            userland proxy.
+        host_filters: A connection from another host must pass the host's input chains.
+        reinjected: The families in which the kernel then DNATs it (reinjection.py). In the others it goes on to the
+            userland proxy. The driver finds this out.
     """
 
     ipv6: bool = True
     direct_routing: bool = False
     accepted_mark: tuple[int, int] | None = None
     host_filters: bool = False
+    reinjected: tuple[str, ...] = ()
 
     @property
     def families(self) -> tuple[str, ...]:
@@ -93,6 +101,8 @@ add set {family} {table} home {{ type {address} . ifname; flags interval; }}
 add map {family} {table} sources {{ type {address} : {address}; flags interval; }}
 add map {family} {table} published_any {{ type inet_proto . inet_service : {address} . inet_service; }}
 add map {family} {table} published_at {{ type {address} . inet_proto . inet_service : {address} . inet_service; }}
+add set {family} {table} ports_any {{ type inet_proto . inet_service; }}
+add set {family} {table} ports_at {{ type {address} . inet_proto . inet_service; }}
 """
 
 _CHAINS = """
@@ -143,25 +153,68 @@ add rule {family} {table} postrouting {ip} saddr @masqueraded {ip} saddr . oifna
 _RULES_IPV4 = """
 add rule ip {table} raw ip daddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
 add rule ip {table} raw ip saddr 127.0.0.0/8 iifname != {{ "lo", "loopback0" }} drop
-add rule ip {table} prerouting {clients} fib daddr type local jump publish
 add rule ip {table} output fib daddr type local jump publish
 insert rule ip {table} postrouting ip saddr 127.0.0.0/8 oifname @bridges masquerade
 """
 
-# Link-local clients use the relay, because a container's replies could not be routed to them.
 _RULES_IPV6 = """
-add rule ip6 {table} prerouting {clients} ip6 saddr != fe80::/10 fib daddr type local jump publish
 add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type local jump publish
 """
+
+_ROUTABLE = {"ip": "fib daddr type local", "ip6": "ip6 saddr != fe80::/10 fib daddr type local"}
+"""Link-local clients use the relay, because a container's replies could not be routed to them."""
+
+_ADMISSION_CHAINS = """
+add chain {family} {table} admit {{ {hook}; }}
+add chain {family} {table} admitted {{ type filter hook prerouting priority -399; }}
+flush chain {family} {table} admit
+flush chain {family} {table} admitted
+"""
+
+# The sets have the keys of the maps, because a kernel before 6.5 cannot just test whether a map has a key.
+# The mark is replaced at once: rules of the host overwrite marks, but they leave the priority alone before routing.
+_ADMISSION_RULES = """
+add rule {family} {table} admit {first} iifname != @bridges meta l4proto . th dport @ports_any {again}
+add rule {family} {table} admit {first} iifname != @bridges {family} daddr . meta l4proto . th dport @ports_at {again}
+add rule {family} {table} admitted meta mark {mark} meta mark set 0 meta pkttype set host meta priority set 1535:0
+"""
+FIRST_PACKET = 'ct state new ct status & (confirmed | dnat) == 0 iif != "lo" meta priority != 1535:0'
+"""Matches the first packet of a connection from elsewhere, at its first arrival, unless the host has redirected it."""
+
+
+def reinject(family: str) -> str:
+    """Return the end of a rule that lets a packet for the host arrive again, so that it can be DNATed.
+
+    A packet of IPsec is left to the relay, because its copy would count as unencrypted. Each copy has one hop less,
+    which ends a loop if something removes the mark.
+    """
+    has_hops = "ip ttl > 1" if family == "ip" else "ip6 hoplimit > 1"
+    copy = f'dup to {reinjection.ADDRESSES[family]} device "lo"'
+    return f"{_ROUTABLE[family]} meta ipsec missing {has_hops} {copy} drop"
+
+
+def _entrance(policy: Policy, family: str) -> str:
+    """Return the rules that select the packets from other hosts and from containers that are DNATed."""
+    clients = ["iifname @bridges"] if policy.host_filters else [""]
+    text = _ADMISSION_CHAINS.format(family=family, table=TABLE, hook=ADMISSION_HOOK)
+    if family in policy.reinjected:
+        clients.append(ADMITTED)
+        text += _ADMISSION_RULES.format(
+            family=family, table=TABLE, first=FIRST_PACKET, again=reinject(family), mark=reinjection.MARK
+        )
+    else:
+        text += f"delete chain {family} {TABLE} admit\ndelete chain {family} {TABLE} admitted\n"
+    return text + "".join(
+        f"add rule {family} {TABLE} prerouting {client} {_ROUTABLE[family]} jump publish\n" for client in clients
+    )
 
 
 def base(policy: Policy) -> str:
     """Return the static rules as one transaction. It rewrites the chains, and keeps the elements of sets and maps."""
-    names = {"table": TABLE, "clients": "iifname @bridges" if policy.host_filters else ""}
-    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(**names)
+    text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(table=TABLE)
     if policy.ipv6:
-        text += _family(policy, "ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(**names)
-    return text
+        text += _family(policy, "ip6", "ip6", "ipv6_addr", "ipv6-icmp") + _RULES_IPV6.format(table=TABLE)
+    return text + "".join(_entrance(policy, family) for family in policy.families)
 
 
 def _family(policy: Policy, family: str, ip: str, address: str, icmp: str) -> str:

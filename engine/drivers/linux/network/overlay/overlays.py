@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.network.drivers import OVERLAY_BRIDGE, VXLAN_BYTES
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.aggregates.values.network.ports import PortRange
 from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, Mesh, MeshPort, Tunnel, VirtualIPs
 from engine.drivers.interfaces.swarm import VipUpdate
 from engine.drivers.linux.network import marks, namespaces
@@ -307,9 +308,9 @@ class LinuxOverlays:
             with _collect_problems(problems, (), "route IPv6 in the mesh"):
                 if ports:
                     self._kernel.enable_ipv6_forwarding()
-                self._write(
-                    table, rules.ipv6_mesh_rules(replace(path, mesh=replace(mesh, ipv6_ports=ports)), bound_ports)
-                )
+                served = replace(path, mesh=replace(mesh, ipv6_ports=ports))
+                is_filtered = IPV6.name in self._kernel.policy.reinjected
+                self._write(table, rules.ipv6_mesh_rules(served, bound_ports, is_filtered=is_filtered))
                 self._connect_ipv6(mesh, path.peers)
                 self._move_flows(IPV6, ports, path.own)
                 self._has_ipv6 = True
@@ -356,6 +357,9 @@ class LinuxOverlays:
     def _publish(self, path: DataPath) -> None:
         ports = path.mesh.ports if path.mesh else ()
         self._write_mesh(path)
+        self._kernel.mesh_ports = tuple(
+            PortRange(first=port.port, last=port.port, protocol=port.protocol) for port in ports
+        )
         # With br_netfilter a container's connection to a published port stays on the gateway bridge, whose ports are
         # isolated. The forward chain then sees all of the bridge's packets, and lets only such connections pass.
         veths = {veth_name(endpoint.endpoint_id) for port in ports for endpoint, _ in port.local}
@@ -372,7 +376,10 @@ class LinuxOverlays:
             with contextlib.suppress(FileNotFoundError):
                 namespaces.ensure_sysctls({self._loopback_switch: "0"})
             self._loopback_switch = ""
-        self._write(("ip", rules.MESH_TABLE), rules.mesh_rules(path, has_firewall=has_firewall))
+        is_filtered = IPV4.name in self._kernel.policy.reinjected
+        self._write(
+            ("ip", rules.MESH_TABLE), rules.mesh_rules(path, has_firewall=has_firewall, is_filtered=is_filtered)
+        )
         if path.mesh is not None and not has_firewall:
             self._loopback_switch = f"net.ipv4.conf.{path.mesh.bridge.replace('.', '/')}.route_localnet"
             namespaces.ensure_sysctls({self._loopback_switch: "1"})

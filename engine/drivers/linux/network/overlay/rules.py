@@ -14,7 +14,15 @@ from engine.aggregates.values.network.drivers import OVERLAY_BRIDGE
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import overlap
 from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, MeshPort, Tunnel
-from engine.drivers.linux.network.firewall.ruleset import MESH_LINK, PAST_THE_BRIDGE
+from engine.drivers.linux.network.firewall.ruleset import (
+    ADMISSION_HOOK,
+    ADMITTED,
+    BRIDGE_GROUP,
+    FIRST_PACKET,
+    MESH_LINK,
+    PAST_THE_BRIDGE,
+    reinject,
+)
 from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, wire_address
 
 GUARD_TABLE = "ishmael_overlay"
@@ -206,13 +214,31 @@ def _port_rules(ports: Iterable[MeshPort], family: Family) -> str:
     )
 
 
+def _admission(family: Family, ports: Iterable[MeshPort], clients: str) -> str:
+    """Return the chain that passes on a client's first packet after the host's input chains have accepted it."""
+    services = [f"{port.protocol} . {port.port}" for port in ports if mesh_targets(port, family)]
+    if not services:
+        return ""
+    match = f"{FIRST_PACKET} iifgroup != {BRIDGE_GROUP} {clients} meta l4proto . th dport {_listed(services)}"
+    return f"chain admit {{ {ADMISSION_HOOK}; {match} {reinject(family.name)}; }}"
+
+
 def _entrance(
-    path: DataPath, family: Family, ports: Sequence[MeshPort], *, peers_only: Collection[str] = (), clients: str = ""
+    path: DataPath,
+    family: Family,
+    ports: Sequence[MeshPort],
+    *,
+    is_filtered: bool,
+    peers_only: Collection[str] = (),
+    clients: str = "",
 ) -> str:
     """Return the chains that both families need.
 
     The ports in `peers_only` (`80/tcp`) serve only other nodes. `clients` is an nftables match for all other clients.
+    If the ports are filtered, the host's input chains judge those of them that are not containers of this host.
     """
+    public_ports = [port for port in ports if port.place not in peers_only]
+    origins = (f"iifgroup {BRIDGE_GROUP}", ADMITTED) if is_filtered else ("",)
     assert path.mesh is not None
     ip = family.name
     node_address = family.of_node(path.own.number)
@@ -222,11 +248,12 @@ def _entrance(
         set hidden {{ type {family.address_type}; flags interval; auto-merge;
             elements = {_listed(subnet for subnet in hidden if family_of(subnet) is family)}; }}
         chain here {{\n{_port_rules((replace(port, remote={}) for port in ports), family)}}}
-        chain anywhere {{\n{_port_rules((port for port in ports if port.place not in peers_only), family)}}}
+        chain anywhere {{\n{_port_rules(public_ports, family)}}}
+        {_admission(family, public_ports, clients) if is_filtered else ""}
         chain prerouting {{ type nat hook prerouting priority -101;
             {passed_on} jump here
             {passed_on} jump anywhere
-            {clients} fib daddr type local jump anywhere
+            {"; ".join(f"{origin} {clients} fib daddr type local jump anywhere" for origin in origins)}
         }}"""
     if not path.peers:
         return body
@@ -247,7 +274,7 @@ def _entrance(
         }}"""
 
 
-def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
+def mesh_rules(path: DataPath, *, has_firewall: bool = True, is_filtered: bool = False) -> str:
     """Return the mesh's IPv4 rules. Without a firewall, they also close what `route_localnet` and hairpins open."""
     mesh = path.mesh
     address = path.own.address
@@ -255,7 +282,7 @@ def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
         return _table("ip", MESH_TABLE)
     node_address = IPV4.of_node(path.own.number)
     is_usable = "." in address and not any(overlap(address, subnet) for subnet in mesh.hidden if "/" in subnet)
-    body = f"""{_entrance(path, IPV4, mesh.ports)}
+    body = f"""{_entrance(path, IPV4, mesh.ports, is_filtered=is_filtered)}
         chain output {{ type nat hook output priority -101; fib daddr type local jump anywhere; }}
         chain hide {{
             oifname "{MESH_LINK}" snat to {address if is_usable else node_address}
@@ -278,15 +305,14 @@ def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
     return _table("ip", MESH_TABLE, body)
 
 
-def ipv6_mesh_rules(path: DataPath, bound_ports: Collection[str]) -> str:
+def ipv6_mesh_rules(path: DataPath, bound_ports: Collection[str], *, is_filtered: bool = False) -> str:
     """Return the mesh's IPv6 rules. On the engine's `bound_ports`, its relay gets all clients that the rules skip."""
     mesh = path.mesh
     if mesh is None or mesh.ipv6_ports is None:
         return _table("ip6", MESH_TABLE)
     unbound = {port.place for port in mesh.ipv6_ports}.difference(bound_ports)
-    body = _entrance(
-        path, IPV6, mesh.ipv6_ports, peers_only=unbound, clients="ip6 saddr != @hidden ip6 daddr != { ::1, fe80::/10 }"
-    )
+    clients = "ip6 saddr != @hidden ip6 daddr != { ::1, fe80::/10 }"
+    body = _entrance(path, IPV6, mesh.ipv6_ports, is_filtered=is_filtered, peers_only=unbound, clients=clients)
     if udp := [port.port for port in mesh.ipv6_ports if port.protocol == "udp" and port.place in bound_ports]:
         # A late reply of the relay would begin a flow of its own, which would keep its client away from these rules.
         body += f"""
