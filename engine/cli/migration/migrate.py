@@ -232,7 +232,8 @@ class _Forward(_Migration):
             progress.settings = dict(settings.for_migration(own, self._config, source.default_network, info))
             dockers = DockerSettings.of_process(Path("/proc", units.show("docker.service", "MainPID")))
             log_changes = settings.for_logs(own, dockers.values)
-            progress.settings |= log_changes
+            port_changes = settings.for_ports(own, self._settings_file)
+            progress.settings |= {**log_changes, **port_changes}
             own = settings.changed(own, progress.settings)
             config = options.with_text(self._arguments, json.dumps(own))
             plan = await make_plan(source, config, docker, ishmael, allows_other_disk=self._arguments.allow_other_disk)
@@ -243,6 +244,10 @@ class _Forward(_Migration):
             plan.notes += (
                 f"Ishmael gets Docker's {key}, {shown(key, new)}, in place of the installation's {shown(key, old)}"
                 for key, (old, new) in log_changes.items()
+            )
+            plan.notes += (
+                f"The installation's {key} is removed, so published ports stay open to other hosts, as with Docker"
+                for key in port_changes
             )
             await _compare_settings(plan, dockers, options.given(self._arguments, own), docker, ishmael)
             _check_movable(moving, plan, await inspect(ishmael, _DEFAULT_NETWORK) if progress.settings else {})

@@ -23,6 +23,9 @@ _BESIDE_DOCKER = {
 """What the installation writes. Any other value is the user's choice."""
 _LOG_ROTATION = {"max-size": "10m", "max-file": "5"}
 """The `log-opts` that the installation writes."""
+_FILTER = "filter-published-ports"
+_FILTER_NOTE = f"{_FILTER}.installed"
+"""The installation leaves this file beside daemon.json if it was the one to set `_FILTER`."""
 Changes = Mapping[str, tuple[Any, Any]]
 """The value of each key before and after; None for a key that is not in the file."""
 
@@ -55,6 +58,12 @@ def for_logs(own: Document, dockers: Mapping[str, Any]) -> Changes:
     wanted = dockers.get("log-opts")
     is_replaced = has_default_driver and own.get("log-opts") == _LOG_ROTATION and wanted and wanted != _LOG_ROTATION
     return {"log-opts": (_LOG_ROTATION, wanted)} if is_replaced else {}
+
+
+def for_ports(own: Document, path: Path) -> Changes:
+    """Return the change that keeps Docker's published ports open, unless the user has chosen to filter them."""
+    is_installations = own.get(_FILTER) is True and exists(path.with_name(_FILTER_NOTE))
+    return {_FILTER: (True, None)} if is_installations else {}
 
 
 def changed(document: Document, changes: Changes) -> Document:

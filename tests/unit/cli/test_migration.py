@@ -349,6 +349,15 @@ def test_the_settings_for_running_beside_docker_end_unless_the_user_chose_them(t
     assert settings.read(file) == before | {"debug": True}
 
 
+def test_a_migration_keeps_published_ports_open_unless_the_user_chose_to_filter_them(tmp_path: Path) -> None:
+    own, file = {"filter-published-ports": True}, tmp_path / "daemon.json"
+    assert settings.changed(own, settings.for_ports(own, file)) == own
+    script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
+    (tmp_path / script.partition("filter_note=/etc/ishmael/")[2].partition("\n")[0]).touch()
+    assert settings.changed(own, settings.for_ports(own, file)) == {}
+    assert settings.for_ports({"filter-published-ports": False}, file) == {}
+
+
 def test_the_installation_writes_the_settings_that_a_migration_ends() -> None:
     script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
     further_pool = script.partition("further_pool='")[2].partition("'")[0]
