@@ -197,23 +197,20 @@ def test_a_backup_fails_after_a_start_on_an_empty_folder_in_place_of_the_data(tm
         assert server.conditions() == {}
 
 
-def test_a_start_by_a_restart_policy_does_not_accept_a_folder_that_was_created_again(tmp_path: Path) -> None:
-    def crash() -> None:
-        pid = server.engine.json("/containers/shop-app-1/json")["State"]["Pid"]
-        os.kill(pid, signal.SIGKILL)
-        server.engine.wait_for(
-            lambda: server.engine.json("/containers/shop-app-1/json")["State"]["Pid"] not in (0, pid)
-        )
-
+def test_a_project_whose_restart_policy_waits_for_its_folder_is_not_saved_as_complete(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
+
+        def state() -> dict:
+            return server.engine.json("/containers/shop-app-1/json")["State"]
+
         server.run("restic init")
         server.deploy("shop", {"app": service(volumes=["./data:/data"], restart="always")})
         server.run("cd shop; docker backup; mv data ../away")
-        crash()
-        crash()
-        assert "was missing at a start" in server.run("cd shop; docker backup", 1)
-        assert "was missing at a start" in server.run("cd shop; docker upgrade --dry-run", 1)
-        server.run("cd shop; docker restart shop-app-1; docker backup")
+        os.kill(state()["Pid"], signal.SIGKILL)
+        server.engine.wait_for(lambda: "shop/data" in state()["Error"])
+        assert "is gone" in server.run("cd shop; docker backup", 1)
+        assert "is gone" in server.run("cd shop; docker upgrade --dry-run", 1)
+        server.run("cd shop; mv ../away data; docker restart shop-app-1; docker backup")
 
 
 def test_new_containers_on_an_empty_folder_are_not_backed_up_until_the_former_folder_is_back(tmp_path: Path) -> None:
