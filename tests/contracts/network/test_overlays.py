@@ -19,7 +19,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.swarm.data_path import ROLL_MAX, DataPath, DataPeer, Mesh, MeshPort, Tunnel
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.interfaces.swarm import Overlays, VipUpdate
-from engine.drivers.linux.network import namespaces
+from engine.drivers.linux.network import bpf, namespaces
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.firewall.firewall import NftablesFirewall
@@ -298,12 +298,14 @@ async def test_datagrams_can_be_sent_to_a_virtual_address_without_tasks() -> Non
             assert server.recv(16) == b"served"
 
 
-@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize(("encrypted", "has_ebpf"), [(False, True), (True, True), (False, False)])
 @pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
 async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(
-    outer: tuple[str, str], encrypted: bool
+    outer: tuple[str, str], encrypted: bool, has_ebpf: bool, request: pytest.FixtureRequest
 ) -> None:
     """A container on a bridge of the first host stands for a client outside."""
+    if not has_ebpf:
+        request.getfixturevalue("no_ebpf")
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
     async with two_hosts() as (world, near, far):
@@ -462,6 +464,27 @@ async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
         await overlays.apply(DataPath())
 
 
+@pytest.fixture
+def no_ebpf(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bpf, "load", Mock(side_effect=PermissionError()))
+
+
+async def test_the_saved_ruleset_of_a_node_needs_none_of_its_devices() -> None:
+    """Some kernels would refuse the whole file at boot. Version 0.8.0 has left a table that needs one."""
+    async with two_hosts() as (world, near, far):
+        gateway = await world.network(18)
+        mesh = Mesh(vni=4096, mtu=1450, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
+        path = replace(near.path_to(far, False), mesh=mesh)
+        assert await near.overlays.apply(path) == {}
+        subprocess.run(["nft", "-f", "-"], input=rules.return_rules(path.peers), text=True, check=True)
+        assert await world.networking.overlays().apply(path) == {}
+        saved = subprocess.check_output(["nft", "list", "ruleset"], text=True)
+        assert " device " not in saved
+        subprocess.run(["unshare", "--net", "nft", "-f", "-"], input=saved, text=True, check=True)
+        assert subprocess.getoutput("tc filter show dev vx-ingress egress").count("ishmael-mesh") == 1
+
+
+@pytest.mark.usefixtures("no_ebpf")
 async def test_each_table_of_the_data_path_can_be_compared_with_its_commands() -> None:
     async with two_hosts() as (world, near, far):
         gateway = await world.network(18)

@@ -27,7 +27,10 @@ from engine.drivers.linux.network.bpf import (
     LOAD_WORD,
     MOVE,
     MOVE_REGISTER,
+    SKB_MARK,
+    SKB_STORE_BYTES,
     STORE_BYTE,
+    STORE_HALF_WORD,
     STORE_WORD,
 )
 from engine.drivers.linux.network.netlink import transport
@@ -42,12 +45,12 @@ _LOCAL_TABLE = 255
 """The kernel reads this table before those of any VPN."""
 _ENCAP_BPF = 6
 _TYPE_LWT_OUT, _TYPE_LWT_XMIT = 11, 12
-_SKB_MARK, _SKB_PROTOCOL, _SKB_PRIORITY, _SKB_INGRESS_INDEX = 8, 16, 32, 36
-_SKB_STORE_BYTES, _REDIRECT, _SKB_CHANGE_HEAD = 9, 23, 43
+_SKB_PROTOCOL, _SKB_PRIORITY, _SKB_INGRESS_INDEX = 16, 32, 36
+_REDIRECT, _SKB_CHANGE_HEAD = 23, 43
 _TO_INGRESS = 1
 _PASS, _DROP = 0, 2
 _ETHERNET_HEADER_BYTES = 14
-_STORE_HALF_WORD, _STORE_CONSTANT_DOUBLE_WORD = 0x6B, 0x7A
+_STORE_CONSTANT_DOUBLE_WORD = 0x7A
 _LOCAL_MULTICAST = 0x03
 """The first byte of the frame's destination. The program cannot learn the interface's own MAC address, and the kernel
 drops a frame for another unicast address before nftables sees it."""
@@ -71,7 +74,7 @@ _TRANSMISSION = (
     (_STORE_CONSTANT_DOUBLE_WORD, FRAME_POINTER, 0, -8, 0),
     (STORE_BYTE, FRAME_POINTER, 0, -16, _LOCAL_MULTICAST),
     (LOAD_WORD, 2, 6, _SKB_PROTOCOL, 0),
-    (_STORE_HALF_WORD, FRAME_POINTER, 2, -4, 0),
+    (STORE_HALF_WORD, FRAME_POINTER, 2, -4, 0),
     # bpf_skb_store_bytes(skb, 0, &header, 14, 0)
     (MOVE_REGISTER, 1, 6, 0, 0),
     (MOVE, 2, 0, 0, 0),
@@ -79,10 +82,10 @@ _TRANSMISSION = (
     (ADD, 3, 0, 0, -16),
     (MOVE, 4, 0, 0, _ETHERNET_HEADER_BYTES),
     (MOVE, 5, 0, 0, 0),
-    (CALL, 0, 0, 0, _SKB_STORE_BYTES),
+    (CALL, 0, 0, 0, SKB_STORE_BYTES),
     (JUMP_UNLESS_EQUAL, 0, 0, 8, 0),  # to drop
     (MOVE, 2, 0, 0, MARK),
-    (STORE_WORD, 6, 2, _SKB_MARK, 0),
+    (STORE_WORD, 6, 2, SKB_MARK, 0),
     # return bpf_redirect(skb->ingress_ifindex or skb->priority, BPF_F_INGRESS)
     (LOAD_WORD, 1, 6, _SKB_INGRESS_INDEX, 0),
     (JUMP_UNLESS_EQUAL, 1, 0, 1, 0),

@@ -27,7 +27,7 @@ from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.firewall.ruleset import MESH_LINK
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import conntrack, links, transport
-from engine.drivers.linux.network.overlay import mesh_ipv6, rules, virtual_ips
+from engine.drivers.linux.network.overlay import mesh_ipv6, reply_filter, rules, virtual_ips
 from engine.drivers.linux.network.overlay.path_probes import PathProbes
 from engine.drivers.linux.network.overlay.rules import IPV4, IPV6, RETURN_TABLE, Family
 from engine.drivers.linux.network.overlay.vxlan import (
@@ -64,6 +64,7 @@ class LinuxOverlays:
         self._udp_targets: dict[Family, dict[int, set[str]]] = {IPV4: {}, IPV6: {}}
         self._loopback_switch = ""
         """The sysctl that the mesh has set on the gateway bridge of an engine without a firewall."""
+        self._has_reply_filter = False
         self._has_ipv6 = False
         self._opened_bridge = ""
         """The gateway bridge, while it has IPv6 only for the mesh."""
@@ -264,7 +265,13 @@ class LinuxOverlays:
             self._write(table, rules.return_rules(()))
             return
         if link.ensure():
-            self._rules.pop(table, None)  # Its hook went with the earlier device.
+            self._has_reply_filter = False
+            if table in self._rules:
+                self._rules[table] = ""  # Its hook went with the earlier device.
+        if not self._has_reply_filter:
+            with contextlib.suppress(OSError):  # As in a user namespace. The table does the work then.
+                reply_filter.attach(route, link.index)
+                self._has_reply_filter = True
         namespaces.ensure_sysctls(
             {f"net.ipv4.conf.{MESH_LINK}.{name}": "1" for name in ("route_localnet", "src_valid_mark")}
         )
@@ -272,7 +279,7 @@ class LinuxOverlays:
             route, [route_request(path.mesh.subnet, links.index_of(route, path.mesh.bridge), RETURN_TABLE)]
         )
         self._route_to_nodes(link, IPV4, {peer.number: _outer_address(peer, path.mesh) for peer in path.peers})
-        self._write(table, rules.return_rules(path.peers))
+        self._write(table, rules.return_rules(() if self._has_reply_filter else path.peers))
 
     def _route_to_nodes(self, link: VxlanLink, family: Family, nodes: Mapping[int, str]) -> None:
         """Route to the other nodes. `nodes` has their outer addresses by number; "" if the other family has set it."""

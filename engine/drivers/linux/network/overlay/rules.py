@@ -334,7 +334,7 @@ def ipv6_mesh_rules(path: DataPath, bound_ports: Collection[str], *, is_filtered
 def return_rules(peers: Sequence[DataPeer]) -> str:
     """Return the rules that address each reply to the node that its connection came through; none without peers.
 
-    The mark is cleared afterwards, because it would route the outer packet too.
+    They stand in for reply_filter.py. The mark is cleared afterwards, because it would route the outer packet too.
     """
     body = f"""
         map entry {{ type mark : ether_addr;
