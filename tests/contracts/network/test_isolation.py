@@ -6,6 +6,7 @@ import socket
 import struct
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -87,6 +88,20 @@ async def test_with_icc_off_containers_reach_the_host_but_not_each_other(world: 
     assert not await world.reaches(container.netns_fd, two.address, 80)
     assert (await world.ask_tcp(container.netns_fd, "172.18.0.1", 9000)).startswith("9000")
     assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
+
+
+@pytest.mark.parametrize("mode", ["nat", "nat-unprotected", "routed"])
+async def test_with_icc_off_a_route_through_the_host_does_not_lead_to_a_neighbour(world: World, mode: str) -> None:
+    """A container with NET_ADMIN can add such a route."""
+    spec = await world.network(18, options={**ICC_OFF, "com.docker.network.bridge.gateway_mode_ipv4": mode})
+    client = await world.container(spec, 2)
+    server = await world.container(spec, 3, published(0 if mode == "routed" else 8080))
+    await world.serve_tcp(server.netns_fd, 80)
+    for container, other in ((client, server), (server, client)):
+        route = ["ip", "route", "add", other.address, "via", "172.18.0.1"]
+        await world.inside(container.netns_fd, partial(subprocess.run, route, check=True))
+    assert not await world.reaches(client.netns_fd, server.address, 80)
+    assert await world.reaches(world.outside_fd, server.address, 80) == (mode != "nat")
 
 
 @pytest.mark.parametrize("br_netfilter", ["0", "1"])

@@ -131,6 +131,7 @@ add rule {family} {table} forward meta mark & {judged} == {judged} oifname @brid
 add rule {family} {table} forward iifname @internal drop
 add rule {family} {table} forward oifname @internal drop
 add rule {family} {table} forward oifname @bridges ct status dnat accept
+add rule {family} {table} forward oifname @bridges {ip} daddr . iifname @home drop
 add rule {family} {table} forward oifname @unprotected accept
 add rule {family} {table} forward {trusted} {ip} daddr . meta l4proto . th dport @opened accept
 add rule {family} {table} forward oifname @routed {ip} daddr . meta l4proto . th dport @opened accept
