@@ -20,6 +20,7 @@ from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S, PATIENCE
 from tests.support.network.netns import (
     HOST_ADDRESS,
+    OUTSIDE_ADDRESS,
     Container,
     World,
     link_names,
@@ -394,3 +395,14 @@ def advertise_router() -> None:
                 break
             time.sleep(0.05)
         sender.sendto(struct.pack(">BBHBBHII", 134, 0, 0, 64, 0, 1800, 0, 0), ("ff02::1", 0))
+
+
+async def test_a_rule_of_the_host_chooses_the_source_address_even_if_it_is_older(namespace: None) -> None:
+    chain = "chain out { type nat hook postrouting priority srcnat; ip saddr 172.18.0.0/16 snat to 10.99.0.7; }"
+    subprocess.run(["nft", f"table ip own {{ {chain}; }}"], check=True)
+    async with open_world() as world:
+        subprocess.run(["ip", "address", "add", "10.99.0.7/24", "dev", "uplink"], check=True)
+        await world.serve_tcp(world.outside_fd, 9000)
+        for octet, source in ((18, "10.99.0.7"), (19, HOST_ADDRESS)):
+            container = await world.container(await world.network(octet), 2)
+            assert await world.ask_tcp(container.netns_fd, OUTSIDE_ADDRESS, 9000) == f"9000 {source}"

@@ -105,12 +105,14 @@ add set {family} {table} ports_any {{ type inet_proto . inet_service; }}
 add set {family} {table} ports_at {{ type {address} . inet_proto . inet_service; }}
 """
 
+# The first chain that translates a source wins, so `outgoing` comes after those of iptables and firewalld.
 _CHAINS = """
 add chain {family} {table} raw {{ type filter hook prerouting priority raw; }}
 add chain {family} {table} forward {{ type filter hook forward priority filter; }}
 add chain {family} {table} prerouting {{ type nat hook prerouting priority dstnat; }}
 add chain {family} {table} output {{ type nat hook output priority -100; }}
 add chain {family} {table} postrouting {{ type nat hook postrouting priority srcnat; }}
+add chain {family} {table} outgoing {{ type nat hook postrouting priority 200; }}
 add chain {family} {table} publish
 add chain {family} {table} {user}
 flush chain {family} {table} raw
@@ -118,6 +120,7 @@ flush chain {family} {table} forward
 flush chain {family} {table} prerouting
 flush chain {family} {table} output
 flush chain {family} {table} postrouting
+flush chain {family} {table} outgoing
 flush chain {family} {table} publish
 """
 
@@ -146,7 +149,7 @@ add rule {family} {table} publish dnat {ip} to {ip} daddr . meta l4proto . th dp
 add rule {family} {table} publish dnat {ip} to meta l4proto . th dport map @published_any
 add rule {family} {table} postrouting ct status dnat {ip} saddr . oifname @home masquerade
 add rule {family} {table} postrouting {ip} saddr . oifname != @home snat to {ip} saddr map @sources
-add rule {family} {table} postrouting {ip} saddr @masqueraded {ip} saddr . oifname != @home masquerade
+add rule {family} {table} outgoing {ip} saddr @masqueraded {ip} saddr . oifname != @home masquerade
 """
 
 # Before DNAT, which would send a neighbouring host's packet for 127.0.0.1 to a container. The kernel itself drops these
