@@ -87,7 +87,7 @@ def start(
         commands.append(
             allocate(state, attachment, network.network_id, EndpointID(endpoint_ids()), seed(6), containers)
         )
-    if any(network.settings.driver_record.publishes_ports and not network.settings.internal for _, network in networks):
+    if _can_publish(networks):
         commands.append(_reserve_ports(state, networks, ephemeral))
     if tuple(attachments) != state.networks:
         intent = replace(intent, networks=tuple(attachments))
@@ -172,10 +172,39 @@ def _reserve_ports(
     )
 
 
+def _can_publish(networks: Sequence[tuple[NetworkAttachment, NetworkState]]) -> bool:
+    """Ports follow the default route, and the host has no part in a route that leads straight to a physical network."""
+    gateway = default_route_network(networks)
+    if gateway is not None and gateway.settings.driver_record.parent:
+        return False
+    return any(
+        network.settings.driver_record.publishes_ports and not network.settings.internal for _, network in networks
+    )
+
+
+def _networks_of(
+    state: ContainerState, lookup: Callable[[str], NetworkState | None]
+) -> list[tuple[NetworkAttachment, NetworkState]]:
+    lookups = [(request, lookup(request.network_id or request.name)) for request in state.networks]
+    return [(request, network) for request, network in lookups if network is not None]
+
+
+def unpublished_port_warnings(state: ContainerState, lookup: Callable[[str], NetworkState | None]) -> list[str]:
+    """Warn of a container that asks for published ports, but has its default route on a macvlan or ipvlan network."""
+    gateway = default_route_network(_networks_of(state, lookup))
+    asks_for_ports = state.host.port_bindings or state.host.publish_all_ports
+    if not asks_for_ports or gateway is None or not gateway.settings.driver_record.parent:
+        return []
+    return [
+        f"No port is published, because the default route leads to the {gateway.settings.driver} network "
+        f"{gateway.settings.name}. Clients there reach the container at its own address. To publish ports on the host, "
+        "also connect it to a bridge network with a higher gw-priority."
+    ]
+
+
 def requested_ports(state: ContainerState, lookup: Callable[[str], NetworkState | None]) -> tuple[PortRequest, ...]:
     """Return the host ports that the start of a container will publish, without the twins for IPv6."""
-    lookups = [(request, lookup(request.network_id or request.name)) for request in state.networks]
-    network = default_route_network((request, network) for request, network in lookups if network is not None)
+    network = default_route_network(_networks_of(state, lookup))
     if network is None or not network.settings.driver_record.publishes_ports:
         return ()
     return _requests_on(state, network.settings, has_ipv6=False)

@@ -43,6 +43,7 @@ from engine.operations.volume.secrets import with_encrypted_options
 from engine.planning import transactions
 from engine.planning.container import random_names
 from engine.planning.container.create import ContainerPlanner, Request
+from engine.planning.transactions import unpublished_port_warnings
 from engine.reactors.container import ids
 from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.image.reactor import ImageReactor
@@ -263,7 +264,8 @@ class CreateOperations:
         about_ids = default_range_warnings(request.host, state.host, state.mounts)
         about_networks = await self._network_warnings(container_id)
         about_seccomp = seccomp.option_warnings(security_option(state.host, "seccomp"))
-        about_ports = await self.closed_ports.container_warnings(state)
+        about_ports = unpublished_port_warnings(state, store.views.networks.lookup)
+        about_ports += await self.closed_ports.container_warnings(state)
         return replace(created, warnings=(*created.warnings, *about_ids, *about_networks, *about_seccomp, *about_ports))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:

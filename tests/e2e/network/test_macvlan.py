@@ -260,3 +260,34 @@ def test_a_warning_names_a_container_whose_published_address_has_left_the_host(e
         engine.in_namespace("ip", "address", "add", f"{address}/24", "dev", "cable0")
         engine.wait_for(lambda: outside.fetch(f"http://{address}/") == "page of web\n")
         engine.wait_for(lambda: warnings(engine) == "" and address not in engine.replay("why", "web").stdout)
+
+
+def test_a_port_is_listed_only_while_a_bridge_has_the_default_route(engine: Engine) -> None:
+    with neighbour(engine) as outside:
+        engine.cli("network", "create", "-d", "macvlan", "--subnet", "10.77.0.0/24", "-o", "parent=cable0", "a-wire")
+        engine.cli("network", "create", "yard")
+        run = ("run", "-d", "--stop-signal", "KILL", "--hostname", "web", "--network", "a-wire")
+        server = ("busybox", "sh", "-c", SERVE)
+        created = engine.cli(*run, "--network", "yard", "--name", "web", "-p", "8080:80", *server)
+        assert "No port is published, because the default route leads to the macvlan network a-wire" in created.stderr
+        assert (engine.out("port", "web"), "->" in engine.out("ps")) == ("", False)
+        engine.cli("network", "disconnect", "a-wire", "web")
+        assert "8080" in engine.out("port", "web")
+        engine.wait_for(lambda: outside.fetch(f"http://{HOST_ADDRESS}:8080/") == "page of web\n")
+
+        endpoints = {"a-wire": {}, "yard": {"GwPriority": 1}}
+        advised = engine.post(
+            "/containers/create?name=advised",
+            {
+                "Image": "busybox",
+                "Hostname": "web",
+                "Cmd": server[1:],
+                "HostConfig": {"NetworkMode": "a-wire", "PortBindings": {"80/tcp": [{"HostPort": "8081"}]}},
+                "NetworkingConfig": {"EndpointsConfig": endpoints},
+            },
+        )
+        assert advised["Warnings"] == []
+        engine.cli("start", "advised")
+        engine.wait_for(lambda: outside.fetch(f"http://{HOST_ADDRESS}:8081/") == "page of web\n")
+        engine.cli("rm", "-f", "web", "advised")
+        engine.cli("network", "rm", "a-wire", "yard")
