@@ -7,9 +7,12 @@ from typing import NoReturn
 
 import pytest
 
+from engine.config.daemon import DaemonConfig
 from engine.drivers.linux.network import bpf
 from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.kernel import NetworkingOptions
+from engine.projections.views import Views
+from engine.reactors.network.closed_ports import ClosedPorts
 from tests.support.network.netns import HOST_ADDRESS, OUTSIDE_ADDRESS, World, open_world, published
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
@@ -35,7 +38,10 @@ async def test_a_kernel_that_refuses_the_programs_leaves_the_clients_to_the_rela
     monkeypatch.setattr(bpf, "load", refuse)
     async with open_world(FILTERED) as world:
         assert await client_seen(world) == "172.18.0.1"
-        assert "Operation not permitted" in (await world.networking.networks.host_filter()).kernel_failure
+        closed_ports = ClosedPorts(Views(), world.networking.networks, DaemonConfig(filter_published_ports=True))
+        (condition,) = await closed_ports.conditions()
+        assert "through the userland proxy" in condition.cause
+        assert condition.cause.endswith("Operation not permitted")
 
 
 async def test_the_uplink_may_be_a_port_of_a_bridge() -> None:

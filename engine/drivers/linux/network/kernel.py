@@ -274,7 +274,8 @@ class Kernel:
     def _delete_reinjection_routes(self, keep: Sequence[str]) -> None:
         for family in self.policy.families:
             if family not in keep:
-                reinjection.delete_route(self.route, family)
+                with contextlib.suppress(OSError):  # Without its rules, the route gets no packets.
+                    reinjection.delete_route(self.route, family)
 
     def enable_ipv6_forwarding(self) -> None:
         """Turn on forwarding of IPv6, if the options allow it.
