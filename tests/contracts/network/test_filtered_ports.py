@@ -4,6 +4,7 @@ import errno
 import os
 import subprocess
 from typing import NoReturn
+from unittest.mock import Mock
 
 import pytest
 
@@ -38,7 +39,7 @@ async def test_a_kernel_that_refuses_the_programs_leaves_the_clients_to_the_rela
     monkeypatch.setattr(bpf, "load", refuse)
     async with open_world(FILTERED) as world:
         assert await client_seen(world) == "172.18.0.1"
-        closed_ports = ClosedPorts(Views(), world.networking.networks, DaemonConfig(filter_published_ports=True))
+        closed_ports = ClosedPorts(Mock(Views), world.networking.networks, DaemonConfig(filter_published_ports=True))
         (condition,) = await closed_ports.conditions()
         assert "through the userland proxy" in condition.cause
         assert condition.cause.endswith("Operation not permitted")

@@ -121,8 +121,9 @@ def test_firewalld_decides_with_its_reverse_path_filter(site: Site) -> None:
     start(site, filter_published_ports=True)
     with site.host.firewalld():
         assert "fib saddr" in site.run("nft list chain inet firewalld filter_PREROUTING")
-        site.run("firewall-cmd --zone work --add-interface cable0; firewall-cmd --zone work --add-service http")
+        # The creation of the engine's zone reloads firewalld, which forgets settings that are not permanent.
         site.host.wait_for(lambda: "br-" in site.run("firewall-cmd --get-active-zones"))
+        site.run("firewall-cmd --zone work --add-interface cable0; firewall-cmd --zone work --add-service http")
         warning = run_container(site, "web", "-p", "80:80", "-p", "5432:80", "-p", "5432:80/udp")
         assert "firewalld closes the published ports 5432/tcp, 5432/udp to other hosts" in warning
         with serving(site.namespace_of("web"), 80):

@@ -85,6 +85,9 @@ def test_iptables_works_after_nft_has_loaded_a_saved_ruleset(site: Site, header:
 
 
 def test_firewalld(site: Site) -> None:
+    config = site.host.root / "daemon.json"
+    config.write_text('{"filter-published-ports": false}')
+    site.host.flags = ("--config-file", str(config))
     start(site)
     with site.host.firewalld():
         site.wait_until_working()
