@@ -89,6 +89,9 @@ class ContainerOperations:
         if state.filling:
             await wait_until_settled(store, container_id)
         await wait_if_paused_by_snapshot(store, container_id)
+        if store.newest(container_id).status is Status.STARTING_AGAIN:  # It may fail where a start by hand goes on.
+            with suppress(Rejected):
+                await self._wait_for_start(container_id)
         command = c.StartContainer(container_id=container_id, at=store.clock.now_ns(), checkpoint=checkpoint)
         state = store.newest(container_id)
         if state.status is Status.RESTARTING:
