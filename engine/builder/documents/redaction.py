@@ -13,6 +13,8 @@ _BLANK = "\ud800"
 _NAME_LENGTH_MAX = 64
 _SECRET_LENGTH_MIN = 8
 """Shorter values (`1`, `dev`) occur in texts by chance."""
+_MODES = ("production", "development")
+"""The values of `NODE_ENV` and its like. They are no secrets, and most source trees contain them."""
 _MESSAGE_LENGTH_MAX = 8192
 
 
@@ -30,7 +32,7 @@ def possible_secrets(options: Mapping[str, str]) -> dict[str, str]:
     return {
         name.removeprefix(ARGUMENT): value
         for name, value in options.items()
-        if name.startswith(ARGUMENT) and _is_private(name) and len(value) >= _SECRET_LENGTH_MIN
+        if name.startswith(ARGUMENT) and _is_private(name) and len(value) >= _SECRET_LENGTH_MIN and value not in _MODES
     }
 
 

@@ -178,6 +178,12 @@ RUN echo $TOKEN | tee /copy | base64 > /encoded; false
     engine.cli("run", "--rm", image, "sh", "-c", "test -e /before -a ! -e /encoded")
 
 
+def test_a_mode_such_as_production_is_no_secret(engine: Engine, tmp_path: Path) -> None:
+    dockerfile = "FROM busybox\nARG NODE_ENV\nRUN echo $NODE_ENV > /mode; false\n"
+    image = image_of_failure(engine, tmp_path, dockerfile, "--build-arg=NODE_ENV=production")
+    assert engine.out("run", "--rm", image, "cat", "/mode") == "production"
+
+
 def test_a_stage_that_has_written_a_build_argument_leaves_no_image(engine: Engine, tmp_path: Path) -> None:
     images = engine.out("images", "-aq")
     dockerfile = "FROM busybox\nARG TOKEN\nRUN echo $TOKEN > /.npmrc\nRUN rm /.npmrc\nRUN false\n"
