@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.config.daemon import SNAPSHOTTER, DaemonConfig
+from engine.config.option_table import OPTIONS
 
 RELOADABLE = (
     "authorization_plugins",
@@ -60,9 +61,11 @@ def reloaded(current: DaemonConfig, new: DaemonConfig) -> DaemonConfig:
 
 
 def needing_restart(initial: DaemonConfig, new: DaemonConfig) -> tuple[str, ...]:
-    """Return the names of the values that have changed since the engine's start, and cannot be reloaded."""
+    """Return the keys of the values that have changed since the engine's start, and cannot be reloaded."""
     names = DaemonConfig.__struct_fields__
-    changed = tuple(name for name in names if name not in RELOADABLE and getattr(initial, name) != getattr(new, name))
+    fields = (name for name in names if name not in RELOADABLE and getattr(initial, name) != getattr(new, name))
+    keys = {option.field: option.key for option in reversed(OPTIONS) if option.key}
+    changed = tuple(keys.get(name, name) for name in fields)
     return changed if initial.classic_store == new.classic_store else (*changed, SNAPSHOTTER)
 
 

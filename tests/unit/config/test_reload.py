@@ -14,7 +14,7 @@ def test_only_reloadable_settings_are_applied() -> None:
     read = DaemonConfig(labels=("a=b",), debug=True, icc=False, data_root="/elsewhere")
     now = reloaded(DaemonConfig(cgroup_driver="systemd"), read)
     assert now == DaemonConfig(labels=("a=b",), debug=True, cgroup_driver="systemd")
-    assert needing_restart(DaemonConfig(), read) == ("data_root", "icc")
+    assert needing_restart(DaemonConfig(), read) == ("data-root", "icc")
 
 
 def test_every_reloadable_setting_is_in_the_event() -> None:
