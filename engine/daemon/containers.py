@@ -89,6 +89,7 @@ class ContainerReactors:
         network = parts.network
         storage = parts.storage
         self.network = network
+        self._storage = storage
         self.health = HealthReactor(store, runtime, drivers.streams, parts.specs)
         self.execs = ExecReactor(store, runtime, parts.specs)
         self.checkpoints = CheckpointHandler(store, drivers.checkpoints)
@@ -130,6 +131,7 @@ class ContainerReactors:
             self.log_plugins.begin(nursery)
             for reactor in self._in_order:
                 await nursery.start(reactor.run, after)
+            nursery.start_soon(self._storage.record_bind_mounts, name="bind mounts")
             task_status.started()
 
     def _exec_ended(self, exited: Exit) -> None:

@@ -297,7 +297,7 @@ class Engine:
             partial(checks.migration, store),
             partial(checks.unkillable, views),
             partial(checks.lost_keys, store),
-            partial(checks.lost_binds, views),
+            partial(checks.lost_binds, views, drivers.host_paths),
             partial(lost_networks.lost_shared_networks, views),
             partial(checks.stuck_steps, store),
             partial(upgrades, views),

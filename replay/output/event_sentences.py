@@ -171,6 +171,8 @@ def _own_sentence(event: Event) -> str:
             return f"disconnected from network {event.name or short(event.network_id)}"
         case c.ContainerPortsHeld():
             return describe_hold(event)
+        case c.ContainerBindMountsFound():
+            return f"its binds are on the mounts {', '.join(sorted(set(event.mount_points.values())))}"
         case c.ContainerBindRecreated():
             return f"the folder {event.source} was missing, so an empty one was created"
         case c.ContainerDnsUpdated(is_fallback=True):

@@ -516,6 +516,13 @@ class ReportBindRecreated(ContainerCommand, frozen=True, kw_only=True):
     source: str
 
 
+class ReportBindMounts(ContainerCommand, frozen=True, kw_only=True):
+    """Report on which mounts the binds of a running container are. `ContainerBindMountsFound` has the details."""
+
+    run: int
+    mount_points: Mapping[str, str]
+
+
 class ReportDnsUpdated(ContainerCommand, frozen=True, kw_only=True):
     """Report the name servers that a running container has after the host's DNS settings have changed.
 

@@ -146,6 +146,17 @@ class ContainerStartDeferred(Event, frozen=True, kw_only=True):
     deadline: int
 
 
+class ContainerBindMountsFound(Event, frozen=True, kw_only=True):
+    """The engine has taken over a running container whose start has not recorded the mounts of its binds.
+
+    Attributes:
+        mount_points: For the source of each bind, where its file system is mounted.
+    """
+
+    NAME: ClassVar[str] = "container.bind_mounts_found"
+    mount_points: Mapping[str, str]
+
+
 class ContainerBindRecreated(Event, frozen=True, kw_only=True):
     """A folder that the container could write in an earlier run was missing, so this start has created an empty one.
 
@@ -663,6 +674,7 @@ ContainerEvent = (
     | ContainerPortsMoved
     | ContainerPortsHeld
     | ContainerDnsUpdated
+    | ContainerBindMountsFound
     | ContainerBindRecreated
     | ContainerRemoveRequested
     | ContainerRemoved

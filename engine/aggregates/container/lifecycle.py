@@ -103,6 +103,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerCheckpointed: _EXISTING,
     e.ContainerCheckpointFailed: _EXISTING,
     e.ContainerCheckpointRemoved: _EXISTING,
+    e.ContainerBindMountsFound: _EXISTING,
     e.ContainerNoted: _EXISTING,
     e.ContainerVolumesFilled: frozenset({S.CREATED}),
     e.ContainerFillFailed: frozenset({S.CREATED}),

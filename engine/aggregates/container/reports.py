@@ -45,6 +45,7 @@ ReportCommand = (
     | c.ReportPortsMoved
     | c.ReportPortsHeld
     | c.ReportDnsUpdated
+    | c.ReportBindMounts
     | c.ReportBindRecreated
     | c.ReportRemoved
 )
@@ -77,6 +78,9 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     resolved_binds=command.resolved_binds,
                 ),
             )
+        case c.ReportBindMounts():
+            is_current = state.alive and command.run == state.run
+            return (e.ContainerBindMountsFound(mount_points=command.mount_points),) if is_current else ()
         case c.ReportBindRecreated():
             is_current = state.starting and command.run == state.run
             return (e.ContainerBindRecreated(run=command.run, source=command.source),) if is_current else ()

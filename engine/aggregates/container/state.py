@@ -360,6 +360,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return _start_requested(state, event, by_policy=before is Status.RESTARTING and not event.restart)
         case e.ContainerStarted():
             return _started(state, event)
+        case e.ContainerBindMountsFound(mount_points=points):
+            found = {source: replace(state.resolved_binds[source], mount_point=points[source]) for source in points}
+            return replace(state, resolved_binds={**state.resolved_binds, **found})
         case e.ContainerBindRecreated():
             return replace(state, recreated_binds={**state.recreated_binds, event.source: event.run})
         case e.ContainerStartFailed():

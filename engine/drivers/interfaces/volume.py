@@ -121,6 +121,10 @@ class HostPaths(HostPathReader, Protocol):
         """Return what is at a path without links. Raises DriverError if that cannot be found out."""
         ...
 
+    def mount_points(self) -> list[str]:
+        """Return the host's mount points, without touching them."""
+        ...
+
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
         """Return the mount points of file systems that do not answer within the timeout.
 

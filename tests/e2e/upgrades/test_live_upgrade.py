@@ -211,6 +211,10 @@ def test_a_removal_of_the_former_engine_is_undone(host: Host) -> None:
     assert host.engine.out("start", "--attach", "removed").split() == ["run"] * 4
 
 
+def test_the_next_boot_would_wait_for_the_disk_of_an_old_containers_bind(host: Host) -> None:
+    assert "its binds are on the mounts /" in host.engine.replay("log").stdout
+
+
 def test_health_checks_continue(host: Host) -> None:
     engine = host.engine
     for command, status in (("touch", "unhealthy"), ("rm", "healthy")):

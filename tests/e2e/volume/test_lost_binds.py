@@ -66,6 +66,29 @@ def test_a_boot_without_a_disk_starts_nothing_on_its_folders_until_it_is_mounted
         engine.cli("rm", "--force", *sources)
 
 
+def test_files_that_a_start_without_the_disk_has_left_do_not_pass_for_the_data(engine: Engine, tmp_path: Path) -> None:
+    disk, mount_point = tmp_path / "disk", tmp_path / "mnt"
+    for folder in (disk, mount_point):
+        folder.mkdir()
+    with mounted("--bind", disk, mount_point):
+        for name, source in (("db", mount_point / "db"), ("files", mount_point)):
+            engine.cli("run", "-d", "--name", name, "--restart=always", "-v", f"{source}:/data", *ADD_A_ROW)
+        engine.stop()
+    engine.start()
+    engine.cli("start", "db")
+    engine.wait_for((mount_point / "db/rows").exists)
+    with mounted("--bind", disk, mount_point):
+        engine.wait_for(lambda: running(engine) == {"db", "files"} and waiting(engine) == {"db"}, 90)
+        advice = engine.cli("info").stderr.partition(f"from before {mount_point} was mounted")[2].split("`")[1]
+        engine.cli(*advice.split()[1:])
+        engine.wait_for(lambda: not waiting(engine))
+        engine.stop()
+    engine.start()
+    engine.wait_for(lambda: waiting(engine) == {"db", "files"})
+    assert (running(engine), (mount_point / "db/rows").read_text()) == (set(), "row\n")
+    assert not (mount_point / "rows").exists()
+
+
 def test_a_start_by_hand_goes_on_and_so_do_folders_that_a_boot_empties(engine: Engine, tmp_path: Path) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()

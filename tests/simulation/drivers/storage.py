@@ -328,6 +328,9 @@ class SimulatedHostPaths(Part):
     async def content(self, path: str) -> Content:
         return Content.MISSING if self.machine.folder_identities.get(path) == "" else Content.DATA
 
+    def mount_points(self) -> list[str]:
+        return []
+
     async def unresponsive(self, paths: object, timeout_s: float) -> list[str]:
         return []
 

@@ -24,6 +24,7 @@ from engine.drivers.interfaces.volume import HostPaths
 from engine.eventlog.store import StateStore
 from engine.lib import shell
 from engine.lib.printable import abridged
+from engine.planning.container.lost_binds import hidden_binds
 from engine.projections.views import Views
 
 ANSWER_TIMEOUT_S = 4.0
@@ -253,9 +254,20 @@ async def deleted_sockets(host: Host, paths: Collection[str]) -> list[Condition]
     ]
 
 
-def lost_binds(views: Views) -> Iterator[Condition]:
-    """Report the containers whose restart policy waits for the source of a bind."""
-    for state in views.containers:
+def lost_binds(views: Views, host_paths: HostPaths) -> Iterator[Condition]:
+    """Report the containers whose restart policy waits for the source of a bind, or that run without its disk."""
+    bound = [state for state in views.containers if state.resolved_binds]
+    mount_points = host_paths.mount_points() if bound else []
+    for state in bound:
+        if state.alive and (hidden := next(hidden_binds(state, mount_points), None)):
+            yield Condition(
+                kind="bind",
+                subject=state.name,
+                cause=f"the container {state.name} has the {hidden[0]} from before {hidden[1]} was mounted",
+                remedy=shell.message(
+                    t"Run `docker restart {state.name}`. What it has written meanwhile stays hidden below that mount."
+                ),
+            )
         if state.lost_bind and state.status in (Status.RESTARTING, Status.STARTING_AGAIN):
             yield Condition(
                 kind="bind",

@@ -37,6 +37,9 @@ class LinuxHostPaths:
     async def content(self, path: str) -> Content:
         return await user_paths.access(path, partial(_content_of, path))
 
+    def mount_points(self) -> list[str]:
+        return user_paths.mount_points()
+
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
         return await user_paths.unresponsive_mounts(paths, timeout_s)
 

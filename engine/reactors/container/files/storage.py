@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from engine.aggregates.container.commands import CreateContainer, ReportBindRecreated
+from engine.aggregates.container.commands import CreateContainer, ReportBindMounts, ReportBindRecreated
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.container.state import ContainerState
@@ -22,7 +22,7 @@ from engine.eventlog.store import StateStore
 from engine.lib import shell
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
-from engine.planning.container.lost_binds import awaited_binds, check_bind
+from engine.planning.container.lost_binds import awaited_binds, check_bind, unrecorded_mounts
 from engine.planning.project.missing_folders import reports_if_missing
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.snapshot import sources_of
@@ -131,6 +131,14 @@ class ContainerStorage:
             resolved_binds[source] = replace(resolved_binds[source], is_folder=True)
         points = (_at_real_path(point, resolved_binds) for point in state.mounts)
         return PreparedMounts(self.sources(points), resolved_binds)
+
+    async def record_bind_mounts(self) -> None:
+        """Record the mounts of running containers' binds if their starts have not, so that a boot awaits them too."""
+        mount_points = self._paths.mount_points()
+        for state in [state for state in self._store.views.containers if state.alive]:
+            if found := unrecorded_mounts(state, mount_points):
+                report = ReportBindMounts(container_id=state.container_id, run=state.run, mount_points=found)
+                await self._store.report_with_retry(NAME, state.container_id, report)
 
     async def _report_missing_folders(
         self, state: ContainerState, point: MountPoint, resolved_binds: Mapping[str, ResolvedPath], correlation: str
