@@ -22,7 +22,7 @@ def open_derived(path: Path) -> Database:
     connection = sqlite3.connect(path, check_same_thread=False)
     try:
         database = Database(connection, execute_plugins=False)
-        database.enable_wal()
+        database.execute("PRAGMA journal_mode=WAL").fetchall()  # A full disk is reported only after the last row.
         database.execute("PRAGMA synchronous=OFF")
         database.execute("PRAGMA cache_size=-96")  # KiB; the kernel caches the pages as well
     except BaseException:
