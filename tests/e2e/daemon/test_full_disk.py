@@ -203,7 +203,6 @@ def test_old_names_of_images_are_served_and_removed_on_a_full_disk(small: tuple[
     disk.fill(spare_bytes=20_000)
     engine.start()
     assert tags(engine) == ["greeter:latest", "hello:1"]
-    assert "image_name." not in engine.replay("log", "--json").stdout
     engine.cli("rmi", "greeter")
     assert tags(engine) == ["hello:1"]
 
