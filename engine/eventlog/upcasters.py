@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.image.image import ImageIndexed
+from engine.aggregates.image.indexed import ImageIndexed
 from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from engine.aggregates.catalog import IMAGE_NAME
 from engine.aggregates.decider import Command, Recorded
 from engine.aggregates.image import image
+from engine.aggregates.image.indexed import ImageIndexed
 from engine.aggregates.image.legacy import LegacyRecords
 from engine.aggregates.image.manifest import RecordIndex, RecordManifest
 from engine.aggregates.image.name import SetImageName
@@ -57,7 +58,7 @@ class LegacyImages:
                 return records.with_name(image_id, event.reference, event.reference.partition("@")[2])
             case image.ImageUntagged() | image.LegacyNameDropped():
                 return records.without_name(event.reference)
-            case image.ImageIndexed():
+            case ImageIndexed():
                 return records.with_index(event, added.config, len(added.layers), added.platform)
             case image.ImageRemoveRequested():
                 return _NO_RECORDS

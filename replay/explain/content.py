@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence, Set
 
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, manifest, transfer
+from engine.aggregates.image.indexed import ImageIndexed
 from engine.aggregates.values.image.reference import familiar
 from engine.lib.printable import abridged
 from replay.explain.explanation import Explanation, steps
@@ -56,7 +57,7 @@ def mentioned(event: Event) -> frozenset[str]:
             parts = [part.digest for part in (event.config, event.manifest) if part is not None]
             layers = (digest for layer in event.layers for digest in (layer.diff_id, layer.chain_id, layer.blob.digest))
             return frozenset((*parts, *layers))
-        case image.ImageIndexed():
+        case ImageIndexed():
             return frozenset((event.index.digest, event.manifest.digest))
         case manifest.ManifestRecorded():
             return frozenset(blob.digest for blob in event.manifest.blobs)

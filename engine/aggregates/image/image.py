@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Retention
+from engine.aggregates.image.indexed import ImageIndexed
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
@@ -290,32 +291,6 @@ class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
 
     NAME: ClassVar[str] = "image.repository_digest_recorded"
     reference: str
-
-
-class ImageIndexed(Event, frozen=True, kw_only=True):
-    """Only in logs up to version 0.5: an index lists the image.
-
-    If `index` equals `manifest`, there is no index, and the event records an additional manifest of the image.
-
-    Attributes:
-        manifest: The image's manifest in that index.
-        layers: The layer blobs that this manifest lists. If empty, the image has only the blobs with which it was first
-            added.
-        attestations: The manifest of the attestations, followed by the blobs in it.
-        platform: The image's platform with the variant that this index states, if that differs from its own.
-        better_platforms: The platforms that can run this image, but for which the index has a better match. For an
-            arm/v7 image, that may be arm64.
-        other_entries: The other manifests of a loaded index, each followed by its blobs.
-    """
-
-    NAME: ClassVar[str] = "image.indexed"
-    index: Descriptor
-    manifest: Descriptor
-    layers: tuple[Descriptor, ...] = ()
-    attestations: tuple[Descriptor, ...] = ()
-    platform: Platform | None = None
-    better_platforms: tuple[Platform, ...] = ()
-    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class ImageParentRecorded(Event, frozen=True, kw_only=True):

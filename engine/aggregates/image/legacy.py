@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.image.image import ImageIndexed
+from engine.aggregates.image.indexed import ImageIndexed
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform

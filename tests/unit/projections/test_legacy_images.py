@@ -4,7 +4,8 @@ import pytest
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause, Event, Recorded
-from engine.aggregates.image.image import ImageAdded, ImageIndexed, ImageRemoveRequested, ImageTagged, ImageUntagged
+from engine.aggregates.image.image import ImageAdded, ImageRemoveRequested, ImageTagged, ImageUntagged
+from engine.aggregates.image.indexed import ImageIndexed
 from engine.aggregates.image.name import SetImageName
 from engine.aggregates.system.log_format import LogMigrated
 from engine.aggregates.values.image.platform import Platform
