@@ -51,7 +51,7 @@ def test_markup_and_mentions_are_shown_as_text(text_format: TextFormat, document
 @given(st.sampled_from(TextFormat), st.text(min_size=1, max_size=5), st.integers(1, 5000))
 def test_a_text_is_cut_to_the_limit_of_its_receiver(text_format: TextFormat, piece: str, count: int) -> None:
     body, _ = request_for(Text((piece * count,)), text_format, URL)
-    field, limit = FIELDS.get(text_format, ("", 4096))
+    field, limit = FIELDS.get(text_format, ("", 4095))
     shown = json.loads(body)[field] if field else body.decode()
     assert 0 < len(shown.encode()) <= limit
     assert len(piece) * count <= limit or shown.endswith(" [cut]")

@@ -36,7 +36,7 @@ def request_for(text: Text, text_format: TextFormat, url: str) -> tuple[bytes, d
     match text_format:
         case TextFormat.NTFY:
             headers = {"Content-Type": "text/plain; charset=utf-8", "Priority": "high" if text.is_urgent else "default"}
-            return _fitted(text, 4096).encode(), headers
+            return _fitted(text, 4095).encode(), headers  # From 4,096 bytes on, it is taken for an attachment.
         case TextFormat.GOTIFY:
             document = {"message": _fitted(text, 4096), "priority": 8 if text.is_urgent else 4}
         case TextFormat.SLACK:
