@@ -14,14 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
-from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.upgrade import Invocation
 from engine.lib import shell
 
 UPGRADES, BACKUPS = "upgrade", "backup"
 """The keys of the two streams."""
-DIGEST_KEY_OWNER = f"timer:{UPGRADES}"
-"""The owner of the key of each `UpgradeRecord.model_digest`."""
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -41,22 +38,21 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How a person has run `docker upgrade` for a project, which `docker upgrade --all` repeats.
+    """How a person has run `docker upgrade` for a project. That is their consent to `docker upgrade --all`.
 
     Attributes:
         uid: The user of the engine's host who ran it; None for a client in a container or on the network.
+        invocation: How the project's last upgrade with Compose has called it, or None.
         timeout_ns: `--timeout`, or 0.
-        model_digest: A keyed digest of the project as Compose has printed it.
-        local_image_ids: The images that were deployed without asking a registry, such as the built ones.
+        has_hooks: The Compose file has hooks, which the timer could not run.
     """
 
     uid: int | None
-    invocation: Invocation
+    invocation: Invocation | None = None
     no_rollback: bool = False
     is_online: bool = False
     timeout_ns: int = 0
-    model_digest: str
-    local_image_ids: tuple[ImageID, ...] = ()
+    has_hooks: bool = False
 
 
 class TimerCommand(Command, frozen=True, kw_only=True):

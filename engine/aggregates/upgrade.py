@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.snapshot import volume_of
+from engine.aggregates.values.container.compose import LONE_PREFIX, project_scope
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
 from engine.aggregates.values.upgrade import (
     Baseline,
@@ -55,15 +56,15 @@ class Upgrade(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_hooks: One of the `services` has a `pre_start` hook.
         may_roll_back: False with `--no-rollback`.
         is_online: `--online`: only the changed services are stopped, and the data goes back only if a user says so.
-        is_repeated: `docker upgrade --all` has begun it.
+        is_repeated: `docker upgrade --all` has begun it, and so nobody watches it.
         follows_other_changes: Other clients have replaced containers since the previous upgrade or rollback.
         snapshot_name: The `NAME` in `VOLUME@NAME` of the upgrade's snapshots.
         saved_data: The volumes and folders that get a snapshot.
         absent_data: The volumes and folders that the new version can write, and that did not exist yet.
         unsaved_data: The volumes and folders that the project can write, and that are left out of the snapshot.
         snapshot_at: When the snapshot was taken; 0 before that.
-        paused_services: The services that write to `saved_data`, and are paused for the snapshot instead of being
-            stopped.
+        paused_services: The services that write to `saved_data`, and go on after the snapshot. With `is_online` they
+            are only paused for it.
         killed_services: The services that write to `saved_data`, and were killed because their stop took too long.
         has_failed: It has failed, and was not rolled back, or without its data because it `is_online`.
         is_taken_back: A later rollback has undone this upgrade.
@@ -495,8 +496,12 @@ class UpgradeState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def scope(self) -> str:
-        """The key `project/NAME`, under which the engine's read models list the project's containers."""
-        return f"project/{self.project}"
+        """The key under which the engine's read models list the project's containers."""
+        return project_scope(self.project)
+
+    @property
+    def is_of_compose(self) -> bool:
+        return not self.project.startswith(LONE_PREFIX)
 
     @property
     def is_locked(self) -> bool:

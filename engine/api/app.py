@@ -94,7 +94,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         projects.blueprint(store, backends.backups.projects.surveyor),
         imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),
-        upgrades.blueprint(backends.upgrades, backends.rollbacks, backends.swarm),
+        upgrades.blueprint(backends.upgrades, backends.updates, backends.rollbacks, backends.swarm),
         build.blueprint(
             store, backends.retention, backends.builder, backends.images.host_platform, experimental=config.experimental
         ),

@@ -36,6 +36,7 @@ from engine.operations.undo.successors import SuccessorRemover
 from engine.operations.upgrade.rollbacks import RollbackOperations
 from engine.operations.upgrade.runs import UpgradeRuns
 from engine.operations.upgrade.sessions import Sessions
+from engine.operations.upgrade.updates import Updates
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.image.reactor import ImageReactor
@@ -84,6 +85,7 @@ class Backends:
     undo: UndoOperations
     successors: SuccessorRemover
     upgrades: UpgradeRuns
+    updates: Updates
     upgrade_sessions: Sessions
     supervisor: SupervisorOperations
     rollbacks: RollbackOperations

@@ -51,7 +51,9 @@ GROUPS = (
         "They replace the images that others run. An import also fetches any URL that the host can reach.",
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
-    ActionGroup(Risk.ROOT, "upgrade.rollback upgrade.run", "They start earlier containers, also privileged ones."),
+    ActionGroup(
+        Risk.ROOT, "upgrade.rollback upgrade.run update.run", "They start earlier containers, also privileged ones."
+    ),
     ActionGroup(
         Risk.ROOT,
         "import.container import.image import.network import.progress import.status import.volume",
@@ -100,7 +102,7 @@ GROUPS = (
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
         "container.egress image.list network.list snapshot.list backup.list project.list "
-        "undo.list upgrade.list upgrade.inspect upgrade.record "
+        "undo.list upgrade.list upgrade.inspect upgrade.record update.list update.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "upgrade.outcome supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",

@@ -43,6 +43,8 @@ class UpgradeGate:
         with self._sessions.admitting(token, projects):
             if token and (files := self._sessions.by_token(token).assignment.compose_files):
                 request.imposed_labels[CONFIG_FILES_LABEL] = ",".join(files)
+            if token and request.action in ("container.start", "container.restart"):
+                self._sessions.check_start(token, self._views.containers.find((request.view_args or {})["name"]))
             return await route()
 
     async def _projects_of(self, request: EngineRequest) -> set[str]:
@@ -66,6 +68,6 @@ class UpgradeGate:
 
     def _project_of_container(self, reference: str) -> str:
         try:
-            return owning_project(self._views.containers.find(reference).config.labels)
+            return self._views.containers.find(reference).project
         except Rejected:
             return ""

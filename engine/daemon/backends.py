@@ -41,7 +41,9 @@ from engine.operations.upgrade.planner import UpgradePlanner
 from engine.operations.upgrade.rehearsal import RollbackRehearsal
 from engine.operations.upgrade.rollbacks import RollbackOperations
 from engine.operations.upgrade.runs import UpgradeRuns
+from engine.operations.upgrade.successors import ContainerTools
 from engine.operations.upgrade.tags import LocalTags, TagChecks
+from engine.operations.upgrade.updates import Updates
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.reactors.container.files.trees import ContainerTrees
 from engine.reactors.container.output.console import Consoles
@@ -66,7 +68,8 @@ def create_backends(
     networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
     volumes = _volume_operations(store, settings, reactors)
     consoles = Consoles(drivers.streams)
-    upgrades, rollbacks = _upgrades_and_rollbacks(store, settings, drivers, reactors)
+    creation = CreateOperations(store, reactors.creator, swarm, drivers.networks, settings.config)
+    upgrades, updates, rollbacks = _upgrades_and_rollbacks(store, settings, drivers, reactors, creation)
     return Backends(
         store=store,
         settings=settings,
@@ -75,7 +78,7 @@ def create_backends(
         inspect_drivers=InspectDrivers(drivers.host, drivers.folders, drivers.rootfs),
         explainer=drivers.explainer,
         client_identifier=drivers.client_identifier,
-        creation=CreateOperations(store, reactors.creator, swarm, drivers.networks, settings.config),
+        creation=creation,
         containers=reactors.container_operations,
         container_pruner=ContainerPruner(store, reactors.container_operations, retention, sizes, reactors.dry_runs),
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
@@ -95,6 +98,7 @@ def create_backends(
         undo=reactors.undo_operations,
         successors=_successor_remover(store, reactors, networks, volumes),
         upgrades=upgrades,
+        updates=updates,
         upgrade_sessions=reactors.upgrade_sessions,
         supervisor=SupervisorOperations(store, drivers.runtime.is_outdated),
         rollbacks=rollbacks,
@@ -131,8 +135,8 @@ def _backup_runs(store: StateStore, settings: LiveSettings, drivers: Drivers, re
 
 
 def _upgrades_and_rollbacks(
-    store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors
-) -> tuple[UpgradeRuns, RollbackOperations]:
+    store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors, creation: CreateOperations
+) -> tuple[UpgradeRuns, Updates, RollbackOperations]:
     images = reactors.images
     snapshots = reactors.snapshot_operations
     undo = reactors.undo_operations
@@ -143,8 +147,11 @@ def _upgrades_and_rollbacks(
     planner = UpgradePlanner(store, settings, observer, surveyor, rehearsal, snapshots, images.configs)
     tags = TagChecks(store, images.queries, images.enforcer)
     removals = ImageRemovals(store, images, reactors.retention, reactors.dry_runs)
+    runs = UpgradeRuns(store, planner, observer, sessions, tags, LocalTags(store, images.registrar), removals)
+    tools = ContainerTools(creation, reactors.container_operations, _container_files(store, drivers, reactors))
     return (
-        UpgradeRuns(store, planner, observer, sessions, tags, LocalTags(store, images.registrar), removals),
+        runs,
+        Updates(store, runs, planner, images, tools),
         RollbackOperations(store, observer, sessions, rehearsal, undo, snapshots),
     )
 

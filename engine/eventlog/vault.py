@@ -7,7 +7,6 @@ Does not know: which values are secret, and when a key is erased (a reactor deci
 """
 
 import contextlib
-import hmac
 import logging
 import sqlite3
 from collections.abc import AsyncIterator, Iterable
@@ -77,10 +76,6 @@ class Vault:
             DriverError: A new key cannot be stored.
         """
         return encryption.encrypt(await self._key_of(owner), self._entropy.token(NONCE_BYTES), owner, value)
-
-    async def digest(self, owner: str, value: bytes) -> str:
-        """Return a hexadecimal HMAC with the key of an owner that encrypts nothing. Raises like `encrypt`."""
-        return hmac.digest(await self._key_of(owner), value, "sha256").hex()
 
     async def _key_of(self, owner: str) -> bytes:
         while (key := self._keys.get(owner)) is None:

@@ -21,6 +21,7 @@ from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import KeptState, KeptStatus, ObjectKey, ObjectKind
 from engine.aggregates.volume import VolumeState, released
 from engine.lib.errors import Reason, Rejected
+from engine.planning.container.status import awaited_jobs
 from engine.planning.transactions import release_volume, volume_names
 from engine.planning.upgrade import targets
 from engine.projections.containers import Containers, images_of, networks_of
@@ -214,7 +215,10 @@ class Claims:
             case ObjectKind.CONTAINER:
                 pending = (state for state in self._log.pending(CONTAINER) if state.container_id == name)
                 container = next(pending, self.containers.get(name))
-                return container is not None and container.status not in (Status.CREATED, Status.EXITED)
+                if container is None or container.status not in (Status.CREATED, Status.EXITED):
+                    return container is not None
+                # The next update of the service that awaits a job has to run it again.
+                return container.service in awaited_jobs(self.containers.of_scope(container.scope))
             case ObjectKind.IMAGE:
                 return bool(self.users_of_image(name)) or self.has_child(name)
             case ObjectKind.VOLUME:

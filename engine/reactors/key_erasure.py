@@ -19,7 +19,6 @@ from engine.aggregates.network.network import (
     NetworkState,
     NetworkStatus,
 )
-from engine.aggregates.timer import DIGEST_KEY_OWNER
 from engine.aggregates.volume import VolumeCreated, VolumeRemoved
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.backoff import Backoff
@@ -112,12 +111,11 @@ def keys_in_use(views: Views) -> set[str]:
     """Return the owner names, such as `container:ID`, of the encryption keys that are still needed.
 
     These keys belong to existing containers, volumes and networks, or to removed ones that `docker undo` can restore.
-    The records of upgrades share one. The keys of plugins are not included.
+    The keys of plugins are not included.
     """
     owners = {f"container:{state.container_id}" for state in views.containers}
     owners.update(state.secrets.owner for state in views.volumes if state.secrets)
     owners.update(map(_key_owner, views.networks))
-    owners.update(DIGEST_KEY_OWNER for state in views.timers if state.records)
     for record in views.kept:
         # A network whose creation fails is kept again.
         if record.is_intact or (record.status is KeptStatus.RESTORING and record.removed.network is not None):

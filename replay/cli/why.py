@@ -34,7 +34,7 @@ from replay.explain.snapshot import why_snapshot
 from replay.explain.swarm.nodes import SwarmExplainer
 from replay.explain.swarm.tasks import TaskExplainer
 from replay.explain.undo import undo_facts
-from replay.explain.upgrade import rollback_facts, why_project
+from replay.explain.upgrade import lone_upgrade_facts, rollback_facts, why_project
 from replay.history.timeline import Filter, timeline
 from replay.log import swarm_objects
 from replay.log.labels import Labels
@@ -283,7 +283,8 @@ def _explain_stream(invocation: Invocation, stream: str, times: LocalTime) -> Ex
         explanation = replace(explanation, facts=(*explanation.facts, *end))
     else:
         explanation = why(reader, stream, times, reader.path.parent, log_end=log_end)
-        explanation = replace(explanation, facts=(*rollback_facts(reader, stream, times), *explanation.facts))
+        of_upgrades = (*lone_upgrade_facts(reader, stream), *rollback_facts(reader, stream, times))
+        explanation = replace(explanation, facts=(*of_upgrades, *explanation.facts))
     return replace(explanation, facts=(*undo_facts(reader, stream, times), *explanation.facts))
 
 

@@ -10,11 +10,14 @@ from engine.aggregates import backup, upgrade
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Recorded
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UpgradeState
+from engine.aggregates.values.container.compose import lone_project
+from engine.aggregates.values.upgrade import ExitCode
 from engine.lib import shell
 from engine.planning.upgrade.messages import command_of, described
 from replay.explain.container.facts import why
 from replay.explain.explanation import Change, Explanation
 from replay.log.lookup import project_containers
+from replay.log.names import container_name
 from replay.log.reader import LogReader
 from replay.log.swarm_objects import state_of
 from replay.output.event_sentences import sentence
@@ -83,7 +86,7 @@ def why_project(
 def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fact]:
     if state.breakage is not None:
         yield "error", f"{state.breakage.cause}. {state.breakage.remedy}"
-    elif state.outcome.is_urgent and not state.is_locked:
+    elif state.outcome.exit_code is ExitCode.BROKEN and not state.is_locked:
         yield "now", "that error has ended"
     # The state forgets an upgrade that was rolled back at once.
     began = (
@@ -95,9 +98,9 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
         if last.unsaved_data:
             yield "left out", ", ".join(last.unsaved_data)
         if last.paused_services:
-            yield "only paused", ", ".join(last.paused_services)
+            yield "only paused" if last.is_online else "also restarted", ", ".join(last.paused_services)
     if held := sorted({version.service for version in state.held_versions}):
-        command = shell.command(t"{command_of(is_online=last is not None and last.is_online)} --retry")
+        command = shell.command(t"{command_of(state.project, is_online=last is not None and last.is_online)} --retry")
         yield "held back", f"versions of {', '.join(held)} that were rolled back; `{command}` deploys one"
 
 
@@ -120,6 +123,15 @@ def _is_outcome(recorded: Recorded) -> bool:
 def _change(recorded: Recorded) -> Change:
     who = f" ({person(recorded.cause.actor)})" if is_person(recorded.cause.actor) else ""
     return Change(recorded.time_ns, sentence(recorded) + who)
+
+
+def lone_upgrade_facts(log: LogReader, stream: str) -> Iterator[Fact]:
+    """Yield how the last upgrade of a container outside any Compose project has ended."""
+    name = container_name(log, stream.partition(":")[2], log.head)
+    state = state_of(log, upgrade.DECIDER, lone_project(name))
+    if state.outcome.lines:
+        yield "upgrade", " ".join(line for line in state.outcome.lines if not line.startswith(_POINTER))
+        yield from _about_upgrades(state, list(log.history(f"upgrade:{state.project}")))
 
 
 def rollback_facts(log: LogReader, stream: str, times: LocalTime) -> Iterator[Fact]:

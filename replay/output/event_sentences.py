@@ -17,6 +17,7 @@ from engine.aggregates.network import grants, network, ports
 from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, imports, log_format, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.actor import ActorKind, parse_actor
+from engine.aggregates.values.container.recipe import Gap
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.values.network.egress import summary
@@ -26,6 +27,7 @@ from engine.aggregates.values.upgrade import Failure
 from engine.lib import shell
 from engine.lib.gocompat.duration import format_duration, human_duration
 from engine.lib.gocompat.units import human_size
+from engine.lib.printable import abridged
 from engine.planning.upgrade.messages import described
 from replay.log.reader import name_of
 from replay.output.dependency_sentences import of_dependencies
@@ -149,6 +151,12 @@ def _own_sentence(event: Event) -> str:
         case c.ContainerNoted():
             attributes = ", ".join(f"{key} {value}" for key, value in event.attributes.items())
             return f"{event.action}{f' ({attributes})' if attributes else ''}, by a client"
+        case c.ContainerRecipeAmended(gap=None):
+            return f"got files from a client: {abridged(sorted(event.files), 5)}"
+        case c.ContainerRecipeAmended(gap=Gap.HOOK):
+            return "got a hook from Compose"
+        case c.ContainerRecipeAmended():
+            return "got more files from a client than the engine remembers"
         case c.ContainerCopyRecorded():
             return "given files"
         case c.ContainerRenamed():
@@ -293,7 +301,7 @@ def _own_sentence(event: Event) -> str:
         case timer.TimerRunReported():
             return " ".join(event.lines) or f"has {len(event.notices)} notices left"
         case timer.UpgradeRecorded():
-            return f"recorded how {event.project} is upgraded, in {event.record.invocation.folder}"
+            return f"recorded that a person has upgraded {event.project}"
         case backup.BackupsWatched():
             return f"a backup is due every {format_duration(event.every_ns)}"
         case backup.BackupSucceeded():

@@ -1,7 +1,6 @@
 """The package's two timers protect a host with ten projects of root and two users, set up by the guides' commands."""
 
 import json
-import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -54,6 +53,7 @@ def registry_of(host: SystemdHost, folder: Path) -> Iterator[TestRegistry]:
 def compose_file(source: str, image: str = IMAGE, *, has_job: bool = False) -> str:
     app = {"image": image, "init": True, "restart": "unless-stopped", "volumes": [f"{source}:/data"]}
     job = {"job": {"image": app["image"], "command": "true"}} if has_job else {}
+    app["depends_on"] = {name: {"condition": "service_completed_successfully"} for name in job}
     return json.dumps({"services": {"app": app, **job}, "volumes": {"data": {}}})
 
 
@@ -87,7 +87,7 @@ def night(host: SystemdHost, command: str) -> None:
 
 
 def versions(host: SystemdHost) -> set[str]:
-    names = " ".join(f"{project}-app-1" for project in PROJECTS)
+    names = " ".join(f"{project}-app-1" for project in (*PROJECTS, MANAGED))
     return set(
         host.out(
             f"docker inspect -f '{{{{index .Config.Labels \"org.opencontainers.image.version\"}}}}' {names}"
@@ -106,14 +106,19 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
                 old.write(f"{folder}/compose.yaml", compose_file(source, has_job=project == "jobs"))
                 old.out(f"chown -R {user}: {folder}")
                 in_project(old, project, "compose", "up -d")
-                in_project(old, project, "upgrade")
             deploy_from_container(old)
             assert follow(old, "guides/project-backups.md", "Set up restic", "Back up every night") <= COMMANDS_MAX
-            follow(old, "guides/updates.md", "Update every night")
+            old.out("systemctl enable --now ishmael-update.timer")
             publish(registry, "2", SERVE)
+            old.out("mv /srv/git/compose.yaml /root/")
             night(old, "update")
+            old.out("mv /root/compose.yaml /srv/git/")
             assert versions(old) == {"2"}
 
+            old.write(
+                "/srv/wiki/compose.override.yaml", json.dumps({"services": {"app": {"environment": ["A=edited"]}}})
+            )
+            in_project(old, "wiki", "compose", "up -d")
             in_project(old, "album", "compose", "down")
             in_project(old, "album", "compose", "up -d")
             old.out("docker container prune -f; docker rollback --force shop")
@@ -122,7 +127,7 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
             old.out("systemctl is-active ishmael-{backup,update}.timer")
             publish(registry, "3", SERVE)
             night(old, "update")
-            assert versions(old) == {"3"}
+            assert (versions(old), old.out("docker exec wiki-app-1 sh -c 'echo $A'")) == ({"3"}, "edited")
             for project in (*PROJECTS, MANAGED):
                 old.out(f"docker exec {project}-app-1 sh -c 'echo {project} >>/data/rows'")
             restic = "set -a; . /etc/restic/environment; restic"
@@ -140,13 +145,12 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
             shutil.copytree(tmp_path / path, new.root / path)
         done = new.run("set -a; . /etc/restic/environment; docker backup restore --all --yes")
         output = done.stdout
-        (digest,) = re.findall(r"replace it by (\S+)\. ", output)  # Nothing has updated the managed project.
         assert done.returncode == 1
         commands = output.partition("Start them with:\n")[2].splitlines()
         assert len(commands) == len(PROJECTS)
         for command in commands:
             new.out(command)
-        deploy_from_container(new, digest)
+        deploy_from_container(new)
         for project in (*PROJECTS, MANAGED):
             assert new.out(f"docker exec {project}-app-1 cat /data/rows").split()[99:] == ["100", project]
         assert (versions(new), new.out("docker exec shop-app-1 sh -c 'echo $AUTH'")) == ({"3"}, "on")

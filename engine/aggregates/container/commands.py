@@ -16,6 +16,7 @@ from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.recipe import Gap, Recipe
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.track_record import Requester
 from engine.aggregates.values.container.usage import Usage
@@ -67,6 +68,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     """False when the container has no volumes that must be filled from the image."""
     earlier: EarlierRuns | None = None
     """Set if the container is imported from Docker."""
+    recipe: Recipe | None = None
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):
@@ -391,6 +393,13 @@ class NoteContainer(ContainerCommand, frozen=True, kw_only=True):
 
     action: str
     attributes: Mapping[str, str] = {}
+
+
+class AmendRecipe(ContainerCommand, frozen=True, kw_only=True):
+    """Add copied files to a container's recipe, or say why it is incomplete. Does nothing without a complete one."""
+
+    files: Mapping[str, EncryptedValue] = {}
+    gap: Gap | None = None
 
 
 class RequireRunning(ContainerCommand, frozen=True, kw_only=True):

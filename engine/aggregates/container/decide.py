@@ -18,6 +18,7 @@ from engine.aggregates.container.resource_rules import update_conflict
 from engine.aggregates.container.state import ContainerState, evolve, initial, terminal
 from engine.aggregates.decider import Decider
 from engine.aggregates.values.container.config import Resources, RestartPolicy
+from engine.aggregates.values.container.recipe import Gap
 from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import protection_error
@@ -41,6 +42,7 @@ UserCommand = (
     | c.UnpauseContainer
     | c.CommitContainer
     | c.NoteContainer
+    | c.AmendRecipe
     | c.RequireRunning
     | c.RenameContainer
     | c.UnlinkContainer
@@ -59,7 +61,9 @@ def decide(state: ContainerState, command: ContainerCommand) -> Events:
     if state.status is Status.ABSENT and not isinstance(command, c.CreateContainer):
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
     if state.status is Status.REMOVED:
-        if isinstance(command, ReportCommand | AutomaticCommand | c.NoteContainer | c.ReportCheckpointed):
+        if isinstance(
+            command, ReportCommand | AutomaticCommand | c.NoteContainer | c.AmendRecipe | c.ReportCheckpointed
+        ):
             return ()
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
     if isinstance(command, AutomaticCommand):
@@ -87,6 +91,8 @@ def decide(state: ContainerState, command: ContainerCommand) -> Events:
             if command.action == "resize" and command.attributes == state.terminal:
                 return ()
             return (e.ContainerNoted(action=command.action, attributes=command.attributes),)
+        case c.AmendRecipe():
+            return _amend_recipe(state, command)
         case c.RequireRunning():
             return _require_running(state, command)
         case c.RenameContainer():
@@ -115,6 +121,13 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
         _conflict(f"container {command.container_id} exists already")
     fields = {name: getattr(command, name) for name in e.ContainerCreated.__struct_fields__}
     return _with_earlier_exit(e.ContainerCreated(**fields))
+
+
+def _amend_recipe(state: ContainerState, command: c.AmendRecipe) -> Events:
+    if state.recipe is None or state.recipe.gap or not (command.files or command.gap):
+        return ()
+    gap = command.gap or (None if state.recipe.has_room_for(command.files) else Gap.FILES)
+    return (e.ContainerRecipeAmended(files={} if gap else command.files, gap=gap),)
 
 
 def _restore(state: ContainerState, command: c.RestoreContainer) -> Events:

@@ -19,6 +19,7 @@ from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.recipe import Gap, Recipe
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.track_record import Requester, TrackRecord
 from engine.aggregates.values.container.usage import Usage
@@ -83,6 +84,8 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     come from an engine that filled volumes at the first start.
     """
     earlier: EarlierRuns | None = None
+    recipe: Recipe | None = None
+    """None for a container with `--rm`, and for one that Docker or a version before 0.9 has created."""
     """Set if the container is imported, or if `docker undo` restores it and its stream begins anew. `at` is then the
     original time.
     """
@@ -475,6 +478,14 @@ class ContainerNoted(Event, frozen=True, kw_only=True):
     attributes: Mapping[str, str] = {}
 
 
+class ContainerRecipeAmended(Event, frozen=True, kw_only=True):
+    """A client has copied files into the stopped container, or has done something that its recipe cannot hold."""
+
+    NAME: ClassVar[str] = "container.recipe_amended"
+    files: Mapping[str, EncryptedValue] = {}
+    gap: Gap | None = None
+
+
 class ContainerCopyRecorded(Event, frozen=True, kw_only=True):
     """Files were copied into a Compose service before its first start. Only in logs of version 0.2."""
 
@@ -660,6 +671,7 @@ ContainerEvent = (
     | ContainerCheckpointFailed
     | ContainerCheckpointRemoved
     | ContainerNoted
+    | ContainerRecipeAmended
     | ContainerCopyRecorded
     | ContainerRenamed
     | ContainerUnlinked

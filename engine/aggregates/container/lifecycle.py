@@ -105,6 +105,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerCheckpointRemoved: _EXISTING,
     e.ContainerBindMountsFound: _EXISTING,
     e.ContainerNoted: _EXISTING,
+    e.ContainerRecipeAmended: _EXISTING,
     e.ContainerVolumesFilled: frozenset({S.CREATED}),
     e.ContainerFillFailed: frozenset({S.CREATED}),
     e.ContainerCopyRecorded: frozenset({S.CREATED}),

@@ -9,13 +9,22 @@ from msgspec.structs import replace
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import ALIVE, Status, next_status
 from engine.aggregates.values.container.checkpoint import Checkpoint
-from engine.aggregates.values.container.compose import is_one_off, project_of, replica_of, scope_of
+from engine.aggregates.values.container.compose import (
+    is_one_off,
+    lone_project,
+    owning_project,
+    project_of,
+    replica_of,
+    scope_of,
+    service_name,
+)
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.container.dependencies import SharedNetwork
 from engine.aggregates.values.container.etc_files import NameServers
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.recipe import Recipe
 from engine.aggregates.values.container.secrets import ConfigSecrets, joined_config
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.track_record import TrackRecord
@@ -131,6 +140,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """Legacy links to other containers."""
     needs_copy_up: bool = msgspec.field(default=False, name="fills")
     """Whether the volumes are still to be filled; see ContainerCreated."""
+    recipe: Recipe | None = None
 
     run: int = 0
     settled_runs: int = 0
@@ -259,6 +269,21 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         `shop/web/1`. A later container with one of these names counts as the replacement of this one.
         """
         return tuple(filter(None, (replica_of(self.config.labels), self.name)))
+
+    @property
+    def project(self) -> str:
+        """The project with which it is upgraded: that of Compose, or else one of its own."""
+        return owning_project(self.config.labels) or lone_project(self.name)
+
+    @property
+    def service(self) -> str:
+        """Its service in that `project`."""
+        return service_name(self.config.labels) if owning_project(self.config.labels) else self.name
+
+    @property
+    def role(self) -> str:
+        """Its place in that `project`, as `project/service/number`. A hook has only its name."""
+        return self.roles[0] if owning_project(self.config.labels) else f"{self.project}/{self.name}/1"
 
     @property
     def scope(self) -> str:
@@ -423,6 +448,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             )
         case e.ContainerNoted():
             return replace(state, terminal=event.attributes) if event.action == "resize" else state
+        case e.ContainerRecipeAmended():
+            return replace(state, recipe=state.recipe and state.recipe.amended(event.files, event.gap))
         case e.ContainerRenamed():
             return replace(state, name=event.name)
         case e.ContainerUnlinked():
@@ -476,6 +503,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         selinux=event.selinux,
         links=event.links,
         needs_copy_up=event.needs_copy_up,
+        recipe=event.recipe,
     )
 
 

@@ -60,6 +60,11 @@ class Actor(msgspec.Struct, frozen=True, kw_only=True):
     forwarded_for: str = ""
 
     @property
+    def host_user(self) -> int | None:
+        """The uid that the kernel has reported for the client; None unless that is a process of the host."""
+        return None if self.container_id or self.is_unidentified or self.forwarded_for else self.uid
+
+    @property
     def container(self) -> str:
         """The name of the container in which the client process runs.
 

@@ -119,14 +119,12 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         options: Compose's options, such as `-f` and its value.
         project_folder: The folder to which Compose has related the project's paths.
         compose_files: The Compose files, in their order, without those of `include` and `extends`.
-        other_files: The other files that Compose is known to read if they exist, such as those with variables.
     """
 
     folder: str
     options: tuple[str, ...] = ()
     project_folder: str
     compose_files: tuple[str, ...] = ()
-    other_files: tuple[str, ...] = ()
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,11 +148,15 @@ class NewerTags(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         service: A service that has the image.
         listed_at: When the engine last asked for the repository's tags, in ns.
         tags: The highest tag with the same first number, and the highest of all, as far as they exist.
+        is_unread: The registry has refused the list, or has not sent all of it in time.
+        read_until: The last tag that it has sent then, after which the next run goes on; or "".
     """
 
     service: str
     listed_at: int
     tags: tuple[str, ...] = ()
+    is_unread: bool = False
+    read_until: str = ""
 
 
 class Omission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

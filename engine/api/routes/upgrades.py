@@ -26,6 +26,8 @@ from engine.operations.swarm.access import SwarmAccess
 from engine.operations.upgrade.locks import RunLock
 from engine.operations.upgrade.rollbacks import RollbackOperations, RollbackOptions
 from engine.operations.upgrade.runs import Instruction, Message, UpgradeRuns
+from engine.operations.upgrade.updates import Candidate, Updates
+from engine.planning.upgrade.coverage import Uncovered
 from engine.planning.upgrade.targets import default_target
 from engine.planning.upgrade.wanted import UpgradeRequest
 
@@ -34,9 +36,10 @@ class _Built(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     images: dict[str, ImageID] = {}
 
 
-def blueprint(runs: UpgradeRuns, rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
+def blueprint(runs: UpgradeRuns, updates: Updates, rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
     routes = Blueprint("upgrades", __name__)
     _add_upgrade_routes(routes, runs)
+    _add_update_routes(routes, runs, updates)
     _add_rollback_routes(routes, rollbacks, swarm)
     return routes
 
@@ -85,13 +88,42 @@ def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
     @routes.get("/upgrades/<name>/record")
     async def record(name: str) -> Response:
         found = runs.records.get(name)
-        return json_response({"Record": found and _record(found), "Pinned": runs.about_pins(name)})
+        return json_response({"Record": found and _record(found)})
 
     @routes.post("/upgrades/<name>/report")
     async def report(name: str) -> Response:
         if not (failure := Query.of(request).text("failure")):
             raise Rejected(Reason.INVALID, "the parameter `failure` is required")
         return json_response(_outcome(await runs.report_failure(name, failure, cause_of(request))))
+
+
+def _add_update_routes(routes: Blueprint, runs: UpgradeRuns, updates: Updates) -> None:
+    def document(candidate: Candidate) -> dict[str, object]:
+        return {
+            "Project": candidate.project,
+            "Uncovered": candidate.uncovered,
+            "Logins": [{"Uid": uid, "Registries": sorted(set(names))} for uid, names in candidate.registries.items()],
+            "Pinned": runs.about_pins(candidate.project),
+        }
+
+    @routes.get("/updates")
+    async def list_candidates() -> Response:
+        return json_response([document(updates.candidate(project)) for project in updates.projects()])
+
+    @routes.get("/updates/<name>")
+    async def inspect_candidate(name: str) -> Response:
+        return json_response(document(updates.candidate(updates.project_of(name), is_asked=True)))
+
+    @routes.post("/updates/<name>/run")
+    async def update(name: str) -> Response:
+        options = await decode_body(request, UpgradeRequest)
+        logins, cause = credentials_by_registry(request), cause_of(request)
+
+        async def produce(emit: Emit) -> None:
+            outcome = await updates.run(name, options, logins, lambda message: emit(_message(message)), cause)
+            await emit(_message(outcome))
+
+        return await progress_stream(produce)
 
 
 def _add_rollback_routes(routes: Blueprint, rollbacks: RollbackOperations, swarm: SwarmAccess) -> None:
@@ -165,6 +197,8 @@ def _message(message: Message) -> dict[str, object]:
         case Instruction():
             step = {"Step": message.step, "Token": message.token, "Services": message.services}
             return step | {"ForceRecreate": message.force_recreate}
+        case Uncovered():
+            return {"Uncovered": message}
         case Outcome():
             return {"Outcome": _outcome(message)}
         case _:

@@ -31,7 +31,7 @@ def local_client(client: Client) -> Client:
     command = [*client.docker, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
     address = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
     if not address.startswith("unix://"):
-        raise CommandError("--all runs Compose as the users of the engine's host. Run it there, with a unix socket.")
+        raise CommandError("--all acts for the users of the engine's host. Run it there, with a unix socket.")
     os.environ["DOCKER_HOST"] = address
     os.environ.pop("DOCKER_CONTEXT", None)
     return Client(os.path.abspath(shutil.which(client.docker[0]) or client.docker[0]))

@@ -79,11 +79,17 @@ class Client:
             return json.loads(response.read())
 
     def messages(
-        self, method: str, path: str, query: Query | None = None, document: object = None
+        self,
+        method: str,
+        path: str,
+        query: Query | None = None,
+        document: object = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Generator[dict[str, Any]]:
         """Yield the messages of a progress stream. One with an error raises it. `document` is the request's body."""
         body = None if document is None else [json.dumps(document).encode()]
-        with self.request(method, path, query, body, {"Content-Type": "application/json"} if body else {}) as response:
+        headers = {**(headers or {}), **({"Content-Type": "application/json"} if body else {})}
+        with self.request(method, path, query, body, headers) as response:
             # Unlike `readline`, `read1` raises an error if the stream is cut off.
             pending = b""
             while chunk := response.read1():

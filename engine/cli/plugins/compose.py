@@ -12,12 +12,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, override
 
+lazy import msgspec
+
 from engine.cli.plugins.accounts import LIMIT_BYTES, LIMIT_S
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.credentials import config_folder, read_config
 from engine.cli.plugins.plugin import Argument
 from engine.lib.files import names_in
-from engine.lib.printable import printable_lines
 from engine.lib.removal import temporary_folder
 
 PROJECT_OPTIONS = (
@@ -32,14 +33,9 @@ LOCAL_FILES_ONLY = {"COMPOSE_EXPERIMENTAL_GIT_REMOTE": "false", "COMPOSE_EXPERIM
 _ALL_SERVICES = ("--profile", "*", "config", "--no-consistency", "--services")
 _LIMITS = ("timeout", "--signal=KILL", str(LIMIT_S), "prlimit", f"--data={LIMIT_BYTES}")
 """For files that may have become a pipe, or a link to `/dev/zero`. `timeout` also kills the CLI's plugin."""
-_UNSET = ("variable is not set", "required variable")
 _YAML_ESCAPES = {code: f"\\u{code:04x}" for code in (*range(0x7F, 0xA0), 0x2028, 0x2029, 0xFEFF, 0xFFFE, 0xFFFF)}
 _HOOK_FAILED = " hook exited with status "
 """Follows the name of the service. Only this text tells a failed hook from other errors of Compose."""
-
-
-class ChangedProjectError(CommandError):
-    """`docker upgrade --all` must not deploy a project as it is now. The message says why, and follows "because"."""
 
 
 def compose_options(arguments: Namespace) -> list[str]:
@@ -138,8 +134,30 @@ class Compose:
             yield folder
 
     def model(self) -> Any:
-        """Return the project as Compose understands it."""
-        return json.loads(self._output([*self._options, "config", "--format", "json"]))
+        """Return the project as Compose understands it, in a form that it can read again.
+
+        Compose's YAML changes some texts with line breaks. So it is used only for what the JSON lacks: `models`, and a
+        project with the path of a key in `build.ssh`. For an invalid file, that second command prints the error.
+        """
+        command = self.command("config", "--format", "json")
+        done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+        if not done.returncode:
+            sys.stderr.write(done.stderr)
+        model = self._model_from_yaml() if done.returncode else json.loads(done.stdout)
+        services = model["services"].values()
+        for service in services:
+            for limits in (value for value in service.get("blkio_config", {}).values() if isinstance(value, list)):
+                limits[:] = ({key.lower(): value for key, value in limit.items()} for limit in limits)
+            if keys := service.get("build", {}).get("ssh"):
+                keys[:] = (key.replace(": ", "=", 1) for key in keys)
+            if service.get("deploy", {}).get("placement") == {}:  # Compose would warn that it ignores that.
+                del service["deploy"]["placement"]
+        if "models" not in model and any("models" in service for service in services):
+            model["models"] = self._model_from_yaml()["models"]
+        return model
+
+    def _model_from_yaml(self) -> Any:
+        return msgspec.yaml.decode(self._output([*self._options, "config"]))
 
     def limited_model(self) -> Any:
         """Like `model`, with limits on time and memory, for files that a container may have written."""
@@ -242,38 +260,3 @@ class FrozenCompose(Compose):
     @override
     def inactive_services(self, model: Mapping[str, Any]) -> list[str]:
         return self._inactive
-
-
-def freeze(client: Client, arguments: Namespace, project: str, folder: str) -> tuple[FrozenCompose, str]:
-    """Read the files of a project once, for a timer. `folder` is the one to which Compose relates their paths.
-
-    Returns:
-        Compose for that model, and advice about variables that are not set, as a sentence after a space, or "".
-    Raises:
-        ChangedProjectError: Compose cannot read the files, or they name another project.
-    """
-    compose = Compose(client, arguments)
-
-    def read(*words: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [*_LIMITS, *compose.command(*words)],
-            input="",
-            capture_output=True,
-            text=True,
-            env=os.environ | LOCAL_FILES_ONLY,
-            check=False,
-        )
-
-    done = read("config", "--format", "json")
-    advice = ""
-    if any(text in done.stderr for text in _UNSET):
-        advice = f" Variables are not set, and the timer has none of your shell's: first put them into {folder}/.env."
-    if done.returncode:
-        sys.stderr.write(printable_lines(done.stderr))  # It is not recorded, because it may quote secrets.
-        raise ChangedProjectError(f"Compose cannot read its files.{advice}")
-    model = json.loads(done.stdout)
-    if model["name"] != project:
-        raise ChangedProjectError(f"its files now name another project.{advice}")
-    services = read(*_ALL_SERVICES).stdout.split()
-    inactive = [name for name in services if name not in model["services"]]
-    return FrozenCompose(client, arguments, model, folder, inactive), advice

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from engine.cli.plugins import compose_model
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.compose import Compose, compose_options
 from engine.cli.plugins.projects import COMPOSE, absolute, folder_of, projects_in_folder, service_containers
@@ -82,24 +81,15 @@ def _check_same_files(
         )
 
 
-def invocation_of(compose: Compose, arguments: Namespace, deployed_files: Iterable[str]) -> dict[str, object]:
-    """Return how this run calls Compose, as the engine records it (`Invocation`).
-
-    `deployed_files` are the Compose files of the project's containers. The timer can then tell a later deployment from
-    a file that the user has dropped.
-    """
+def invocation_of(compose: Compose, arguments: Namespace) -> dict[str, object]:
+    """Return how this run calls Compose, as the engine records it (`Invocation`)."""
     files = _compose_files(compose, arguments)
-    others = [*_env_files(files, arguments), *compose_model.service_files(compose.model_with_env_files() or {})]
-    if not arguments.file:
-        others += default_paths(os.curdir)
-    others += set(deployed_files).difference(map(absolute, files))
     folders = [*arguments.project_directory[-1:], *map(os.path.dirname, files), os.curdir]
     return {
         "Folder": absolute(os.curdir),
         "Options": compose_options(arguments),
         "ProjectFolder": absolute(folders[0]),
         "ComposeFiles": list(map(absolute, files)),
-        "OtherFiles": sorted({absolute(path) for path in others if path}),
     }
 
 

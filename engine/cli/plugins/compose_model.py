@@ -11,12 +11,14 @@ from typing import Any
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
 _PLACE_OPTIONS = ("type", "o", "device")
 """The options that say where a local volume has its files."""
+_API_SOCKET: dict[str, object] = {"/var/run/docker.sock": {"Source": "/var/run/docker.sock"}}
 
 
 def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, Any]:
     """Return what the engine needs to know of each service (`WantedService`)."""
     providers = {name for name, service in model["services"].items() if "provider" in service}
     built = _built_images(model)
+    volumes = model.get("volumes", {})
 
     def gets_settings_at_up(service: Mapping[str, Any]) -> bool:
         """Compose's command `config` does not hash those."""
@@ -33,7 +35,9 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, A
             "Replicas": 0 if name in providers else _replicas(service),
             "MountedImages": _mounted_images(service),
             "HookImages": [hook.get("image") or image_of(model, name) for hook in service.get("pre_start", ())],
-            "Mounts": _mounts(service, model.get("volumes", {})),
+            "HasHooks": any(service.get(kind) for kind in ("pre_start", "post_start", "pre_stop")),
+            "Mounts": _mounts(service, volumes) | (_API_SOCKET if service.get("use_api_socket") else {}),
+            "HelperMounts": [pair for helper in _helpers(model, name) for pair in _mounts(helper, volumes).items()],
             "Networks": list(service.get("networks") or ()),
             "DependsOn": {other: need.get("condition", "") for other, need in service.get("depends_on", {}).items()},
             "SharesWith": [
@@ -112,7 +116,7 @@ def secret_mounts(model: Mapping[str, Any], name: str) -> dict[str, object]:
 
 
 def copied_files(model: Mapping[str, Any], name: str, variable: Callable[[str], str]) -> dict[str, str]:
-    """Return the contents that Compose copies into a new container for `secrets` and `configs`, by their paths.
+    """Return the SHA-256 of what Compose copies into a new container for `secrets` and `configs`, by their paths.
 
     `variable` returns the value of a variable. Source: Compose's pkg/compose/secrets.go.
     """
@@ -120,7 +124,7 @@ def copied_files(model: Mapping[str, Any], name: str, variable: Callable[[str], 
         path: variable(source["environment"]) if "environment" in source else _unescaped(source.get("content", ""))
         for path, source in _secrets_and_configs(model, name)
     }
-    return {path: content for path, content in contents.items() if content}
+    return {path: hashlib.sha256(content.encode()).hexdigest() for path, content in contents.items() if content}
 
 
 def _secrets_and_configs(model: Mapping[str, Any], name: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
@@ -145,10 +149,6 @@ def service_files(model: Mapping[str, Any]) -> Iterator[str]:
                 yield _unescaped(entry if isinstance(entry, str) else entry["path"])
 
 
-def hash_of(model: Mapping[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(model, sort_keys=True).encode()).hexdigest()
-
-
 def external_names(model: Mapping[str, Any], kind: str) -> list[str]:
     """Return the names of the `networks` or `volumes` that Compose expects to exist."""
     return [_unescaped(settings["name"]) for settings in model.get(kind, {}).values() if settings.get("external")]
@@ -158,6 +158,12 @@ def used_images(model: Mapping[str, Any]) -> set[str]:
     """Return the names of the images that the services run, mount, or need for their hooks."""
     found = services(model, {}).values()
     return {name for service in found for name in (service["Image"], *service["MountedImages"], *service["HookImages"])}
+
+
+def _helpers(model: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
+    """Return the hooks of a service that get containers of their own. The first service also gets the `jobs`."""
+    jobs = model.get("jobs", {}).values() if name == min(model["services"]) else ()
+    return [*model["services"][name].get("pre_start", ()), *jobs]
 
 
 def _built_images(model: Mapping[str, Any]) -> set[str]:

@@ -22,7 +22,16 @@ TOKEN_USER = "<token>"  # noqa: S105 - a helper's mark for an identity token
 
 
 def registry_headers(registries: Sequence[str], global_options: Sequence[str]) -> dict[str, str]:
-    """Return the header with the credentials for these registries. Those that cannot be read cause a warning."""
+    """Return the header with the credentials for these registries."""
+    return header_of(logins_for(registries, global_options))
+
+
+def header_of(logins: Mapping[str, Any]) -> dict[str, str]:
+    return {"X-Registry-Config": base64.urlsafe_b64encode(json.dumps(logins).encode()).decode()} if logins else {}
+
+
+def logins_for(registries: Sequence[str], global_options: Sequence[str]) -> dict[str, Any]:
+    """Return the credentials that exist for these registries. Those that cannot be read cause a warning."""
     found = {}
     for registry in registries:
         try:
@@ -30,7 +39,7 @@ def registry_headers(registries: Sequence[str], global_options: Sequence[str]) -
                 found[registry] = entry
         except (OSError, ValueError, LookupError, AttributeError, TypeError) as error:
             print(printable(f"WARNING: cannot read the credentials for {registry}: {error}"), file=sys.stderr)
-    return {"X-Registry-Config": base64.urlsafe_b64encode(json.dumps(found).encode()).decode()} if found else {}
+    return found
 
 
 def config_folder(global_options: Sequence[str]) -> Path:

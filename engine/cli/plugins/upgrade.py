@@ -15,30 +15,21 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache
 from typing import Any
-from urllib.parse import quote
 
 from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup.objects import find, id_of_image, labels_of_image
-from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
-from engine.cli.plugins.compose import PROJECT_OPTIONS, ChangedProjectError, Compose, FrozenCompose, freeze
+from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose, FrozenCompose
 from engine.cli.plugins.compose_files import check_same_deployment, invocation_of
-from engine.cli.plugins.copied_files import outdated_files
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
-from engine.cli.plugins.projects import COMPOSE, duration_of, first_containers, projects_in_folder, service_containers
-from engine.cli.plugins.upgrade_all import upgrade_all
+from engine.cli.plugins.projects import COMPOSE, first_containers, projects_in_folder, service_containers
+from engine.cli.plugins.upgrade_all import await_outcome, options_of, path_of, upgrade_all, upgrade_container
 from engine.lib import shell
 
 TOKEN_HEADER = "Ishmael-Upgrade"  # noqa: S105 - the name of a header
-ENGINE_RETURN_S = 300
-"""How long an engine that has gone during the upgrade may take to come back."""
-NIGHTLY_PULLS_S = 2 * 3600
-"""How long `--all` pulls for one project. A registry that sends a byte now and then must not hold up the others."""
 HEARTBEAT_S = 5
 ERROR_LENGTH_MAX = 300
-BROKEN = 4
-"""The exit code for a project that may not work."""
 _COMMANDS = {
     "stop": ("stop",),
     "up": ("up", "--detach", "--no-deps", "--no-build", "--pull=never", "--remove-orphans=false"),
@@ -50,23 +41,15 @@ class _Run:
 
     Args:
         invocation: How Compose was called, as the engine records it (`Invocation`).
-        is_repeated: It is a part of `docker upgrade --all`.
 
     Attributes:
         has_begun: The engine has begun an upgrade, and so records the outcome itself.
     """
 
     def __init__(
-        self,
-        client: Client,
-        compose: FrozenCompose,
-        arguments: Namespace,
-        invocation: Mapping[str, Any],
-        *,
-        is_repeated: bool,
+        self, client: Client, compose: FrozenCompose, arguments: Namespace, invocation: Mapping[str, Any]
     ) -> None:
         self._invocation = invocation
-        self._is_repeated = is_repeated
         self._client = client
         self._compose = compose
         self._arguments = arguments
@@ -75,25 +58,21 @@ class _Run:
         self.has_begun = False
         self._is_applied = False
         self._failed_pulls: dict[str, str] = {}
-        self._pull_deadline = time.monotonic() + NIGHTLY_PULLS_S
 
     def upgrade(self, lock_id: str) -> Any:
         """Return the outcome."""
         arguments = self._arguments
         request = self._request() | {"Lock": lock_id}
-        preview = self._preview(request)
-        if not (arguments.build or self._is_repeated):
+        preview = self._client.post_json(path_of(self.name, "plan"), request)
+        if not arguments.build:
             self._check_no_image_of_other_project(preview["Selected"])
-        if not (arguments.dry_run or self._is_repeated):
+        if not arguments.dry_run:
             request |= self._build(preview["Selected"], preview["Missing"], may_pull=not request["MinAge"])
         if preview["Registries"]:
             say(f"Asking the registries about the images of {self.name}.")
-            preview = self._preview(request, preview["Registries"])
+            preview = self._client.post_json(path_of(self.name, "plan"), request, {"ask": True}, preview["Registries"])
             request["Answers"] = preview["Answers"]
-            for image, error in preview["Errors"].items():
-                say(f"{image}: {error}")
-            if not arguments.dry_run:
-                self._failed_pulls |= _errors_by_service(request, preview["Errors"]) | self._pull(preview["Pulls"])
+            self._failed_pulls |= preview["FailedPulls"] | ({} if arguments.dry_run else self._pull(preview["Pulls"]))
         request["FailedPulls"] = self._failed_pulls
         try:
             return self._follow(request)
@@ -107,16 +86,7 @@ class _Run:
                     )
                 )
                 raise
-        say("The upgrade was interrupted. Waiting for the engine to end it.")
-        return self._await_outcome()
-
-    def _preview(self, request: Mapping[str, object], registries: Sequence[str] = ()) -> Any:
-        """Return the engine's plan, for which it asks these registries."""
-        query = {"ask": True} if registries else {}
-        preview = self._client.post_json(_path(self.name, "plan"), request, query, registries)
-        if preview["Changed"]:
-            raise ChangedProjectError(f"{preview['Changed']}.")
-        return preview
+        return await_outcome(self._client, self.name)
 
     def _request(self) -> dict[str, object]:
         model = self._model
@@ -133,6 +103,10 @@ class _Run:
         containers = service_containers(self._client, self.name)
         overrides = compose_model.namespace_overrides(model, first_containers(containers))
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
+        options = Namespace(**vars(arguments) | {"file": [], "project_directory": [self._invocation["ProjectFolder"]]})
+        variable = cache(Compose(self._client, options).variable)
+        for name, service in wanted.items():
+            service["Files"] = compose_model.copied_files(model, name, variable)
         if arguments.pull == "missing":
             for service in (wanted[name] for name in wanted if services[name].get("pull_policy") != "always"):
                 service |= {"Refreshed": [], "Required": [*service["Refreshed"], *service["Required"]]}
@@ -143,25 +117,13 @@ class _Run:
             "Inactive": self._compose.inactive_services(model),
             "Files": [os.path.abspath(path) for path in arguments.file],
             "ProjectsInFolder": [] if containers else projects_in_folder(self._client, arguments),
-            "OutdatedFiles": {} if self._is_repeated else self._outdated_files(containers),
             "Only": arguments.service,
-            "Retry": arguments.retry,
+            "ForceRecreate": arguments.force_recreate,
             "RemoveOrphans": arguments.remove_orphans,
-            "NoRollback": arguments.no_rollback,
             "Online": arguments.online,
-            "DryRun": arguments.dry_run,
-            "Timeout": duration_of("--timeout", arguments.timeout),
-            "MinAge": duration_of("--min-age", arguments.min_age),
             "Invocation": self._invocation,
-            "ModelHash": compose_model.hash_of(model),
-            "IsRepeated": self._is_repeated,
+            **options_of(arguments),
         }
-
-    def _outdated_files(self, containers: Sequence[Any]) -> dict[str, str]:
-        container_ids = first_containers([row for row in containers if row["State"] == "running"])
-        folder = self._invocation["ProjectFolder"]
-        options = Namespace(**vars(self._arguments) | {"file": [], "project_directory": [folder]})
-        return outdated_files(self._client, self._model, container_ids, cache(Compose(self._client, options).variable))
 
     def _pull(self, images_by_service: Mapping[str, Sequence[str]]) -> dict[str, str]:
         """Pull images by their digests, which moves no tag. Return the error of each service for which that fails."""
@@ -178,7 +140,7 @@ class _Run:
         """Return the error, or ""."""
         say(f"Pulling {image.partition('@')[0]}.")
         command = [*self._client.docker, "pull", *(("--platform", platform) if platform else ()), image]
-        return error_of(command, self._pull_deadline - time.monotonic() if self._is_repeated else None)
+        return _error_of(command)
 
     def _build(self, selected: Collection[str], missing: Collection[str], *, may_pull: bool) -> dict[str, object]:
         """Build what `compose up` would build, or with `--build` all. Return the fields of the request that say so."""
@@ -213,7 +175,7 @@ class _Run:
                 if name in failed or not self._other_builder(image_id):
                     results[image] = image_id
         finally:  # The tags go back only now, because one image may be built from another.
-            built = self._client.post_json(_path(self.name, "built"), {"Images": images})
+            built = self._client.post_json(path_of(self.name, "built"), {"Images": images})
         if moved := [tag for tag, image_id in built.items() if image_id not in results.values()]:
             raise CommandError(f"Another command has moved {moved[0]} meanwhile. Let no two projects build that name.")
         return {"FailedBuilds": failed, "Built": built}
@@ -246,7 +208,7 @@ class _Run:
         """Run the upgrade. Compose runs in a thread, because the engine may end the upgrade meanwhile."""
         threads: list[threading.Thread] = []
         try:
-            with closing(self._client.messages("POST", _path(self.name, "run"), document=request)) as messages:
+            with closing(self._client.messages("POST", path_of(self.name, "run"), document=request)) as messages:
                 for message in messages:
                     self.has_begun = self.has_begun or "Number" in message
                     if "Status" in message:
@@ -276,19 +238,9 @@ class _Run:
         # If the engine does not take the code, it has ended the upgrade, and the main thread learns why.
         with (
             suppress(CommandError),
-            self._client.request("POST", _path(self.name, "continue"), query, headers=headers),
+            self._client.request("POST", path_of(self.name, "continue"), query, headers=headers),
         ):
             self._is_applied = instruction["Step"] == "up" and not code
-
-    def _await_outcome(self) -> Any:
-        for _ in range(ENGINE_RETURN_S):
-            with suppress(ConnectionLostError):
-                return self._client.json("GET", _path(self.name, "outcome"))
-            time.sleep(1)
-        line = shell.message(
-            t"The engine does not answer. It ends the upgrade at its next start; see `docker why {self.name}` then."
-        )
-        return {"ExitCode": BROKEN, "Lines": [line], "Details": []}
 
 
 def upgrade_project(client: Client, arguments: Namespace) -> Any:
@@ -313,33 +265,19 @@ def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) 
     if model["name"] != name:
         raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
     check_same_deployment(client, compose, arguments, name)
-    deployed_files = []
-    with suppress(PermissionError):  # Another user has deployed the project.
-        deployments = recorded_deployments(client, service_containers(client, name))
-        deployed_files = [path for deployment in deployments for path in deployment.files]
-    invocation = invocation_of(compose, arguments, deployed_files)
+    invocation = invocation_of(compose, arguments)
     inactive = compose.inactive_services(model)
     frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
-    return _Run(client, frozen, arguments, invocation, is_repeated=False)
-
-
-def _repeat(client: Client, arguments: Namespace, project: str, invocation: Mapping[str, Any]) -> Any:
-    """Repeat a recorded run for `docker upgrade --all`, and return its outcome. Raises CommandError."""
-    with _locked(client, project) as lock_id:
-        compose, advice = freeze(client, arguments, project, invocation["ProjectFolder"])
-        try:
-            outcome = _Run(client, compose, arguments, invocation, is_repeated=True).upgrade(lock_id)
-            model = compose.model()
-            return {**outcome, "Services": list(model["services"]), "Built": compose_model.pulled_or_built(model)}
-        except ChangedProjectError as error:
-            raise ChangedProjectError(f"{error}{advice}") from error
+    return _Run(client, frozen, arguments, invocation)
 
 
 def _run(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # Child processes inherit that.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if arguments.all:
-        raise SystemExit(upgrade_all(client, arguments, _repeat))
+        raise SystemExit(upgrade_all(client, arguments))
+    if arguments.container:
+        raise SystemExit(upgrade_container(client, arguments))
     if getattr(arguments, "except"):
         raise CommandError("--except needs --all.")
     outcome = upgrade_project(client, arguments)
@@ -347,30 +285,10 @@ def _run(client: Client, arguments: Namespace) -> None:
     raise SystemExit(outcome["ExitCode"])
 
 
-def _errors_by_service(request: Mapping[str, Any], errors_by_image: Mapping[str, str]) -> dict[str, str]:
-    return {
-        name: errors_by_image[image][:ERROR_LENGTH_MAX]
-        for name, service in request["Services"].items()
-        for image in (*service["Refreshed"], *service["Required"])
-        if image in errors_by_image
-    }
-
-
-def error_of(command: Sequence[str], timeout_s: float | None) -> str:
+def _error_of(command: Sequence[str]) -> str:
     """Run a command. If it fails, print its errors and return the last line of them; otherwise return ""."""
     progress = None if sys.stdout.isatty() else subprocess.DEVNULL
-    try:
-        done = subprocess.run(
-            command,
-            stdout=progress,
-            stderr=subprocess.PIPE,
-            text=True,
-            errors="replace",
-            timeout=timeout_s,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        return "it has taken too long for a timer, so run `docker upgrade` yourself"
+    done = subprocess.run(command, stdout=progress, stderr=subprocess.PIPE, text=True, errors="replace", check=False)
     if not done.returncode:
         return ""
     lines = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
@@ -385,7 +303,7 @@ def _locked(client: Client, project: str) -> Iterator[str]:
 
     During the block, heartbeats tell the engine that this client is alive.
     """
-    messages = client.messages("POST", _path(project, "lock"))
+    messages = client.messages("POST", path_of(project, "lock"))
     for message in messages:
         if "Status" in message:
             say(message["Status"])
@@ -404,7 +322,7 @@ def _locked(client: Client, project: str) -> Iterator[str]:
                     return
                 if time.monotonic() >= due_at:
                     with suppress(ConnectionLostError):
-                        client.json("POST", _path(project, "heartbeat"), {"lock": lock_id})
+                        client.json("POST", path_of(project, "heartbeat"), {"lock": lock_id})
                     due_at = time.monotonic() + HEARTBEAT_S
 
     threading.Thread(target=send_heartbeats, daemon=True).start()
@@ -418,11 +336,7 @@ def _record_failure(client: Client, name: str, arguments: Namespace, failure: st
     """Let the engine raise its warning, because nobody may be reading this output."""
     with suppress(CommandError):  # The engine is away, or busy with this project. The user sees the first error.
         for project in [name] if name else arguments.project_name[-1:] or projects_in_folder(client, arguments):
-            client.json("POST", _path(project, "report"), {"failure": failure})
-
-
-def _path(name: str, verb: str) -> str:
-    return f"/upgrades/{quote(name, safe='')}/{verb}"
+            client.json("POST", path_of(project, "report"), {"failure": failure})
 
 
 PLUGIN = Command(
@@ -432,8 +346,10 @@ PLUGIN = Command(
     (
         Argument("service", "update only these services, and those that are connected to them", "SERVICE", "*"),
         *PROJECT_OPTIONS,
-        Argument("--all", "repeat the last `docker upgrade` of each project, and deploy only new images"),
-        Argument("--except", "with --all: leave this project alone", "PROJECT", "*"),
+        Argument("--all", "give all that runs the newer images of its tags, without reading any Compose file"),
+        Argument("--except", "with --all: leave this project or container alone", "NAME", "*"),
+        Argument("--container", "do the same for one container, with its project, and let --all take it", "NAME"),
+        Argument("--force-recreate", "create the containers anew, even if nothing has changed"),
         Argument("--build", "build all images that the Compose file builds"),
         Argument("--pull", "`missing`: pull only the images that are not on the host", "POLICY"),
         Argument("--timeout", "how long the new version may take to work, such as 1h", "DURATION"),
@@ -445,7 +361,7 @@ PLUGIN = Command(
         Argument("--min-age", "deploy an image only if its tag has had it for this long, such as 3d", "DURATION"),
     ),
     examples="upgrade\nupgrade -f /srv/wiki/compose.yaml --profile search\nupgrade --retry --timeout 1h wiki\n"
-    "upgrade --all --min-age 3d --except shop",
+    "upgrade --container pihole\nupgrade --all --min-age 3d --except shop",
 )
 
 

@@ -154,6 +154,12 @@ class Registry(Protocol):
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]: ...
 
+    def tag_pages(
+        self, reference: Reference, credentials: Credentials | None, after: str = ""
+    ) -> AsyncGenerator[tuple[str, ...]]:
+        """Yield the tags as the registry sends them, beginning after one."""
+        ...
+
     async def has_blob(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bool:
         """Whether the repository already has the blob."""
         ...

@@ -10,6 +10,7 @@ from typing import Protocol
 import msgspec
 
 from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.container.recipe import CopiedFile
 from engine.aggregates.values.data_root import Placement
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import GZIP, Codec
@@ -315,8 +316,12 @@ class Files(FileReader, Protocol):
         *,
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
-    ) -> None:
+        keeps_files: bool = False,
+    ) -> list[CopiedFile] | None:
         """Unpack a tar, compressed or not, into a directory.
+
+        Returns:
+            With `keeps_files`, the files that are outside the mounts. None without it, or if they cannot be kept.
 
         Raises:
             DriverError: NOT_FOUND; or INVALID if the path is read-only or no directory, or the data is no archive.

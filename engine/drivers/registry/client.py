@@ -8,6 +8,7 @@ distribution-spec v1.1.
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
+from urllib.parse import urlencode
 
 import httpx
 import msgspec
@@ -41,6 +42,7 @@ _ACCEPT = ", ".join([*sorted(MANIFESTS | INDEXES), *sorted(SCHEMA1)])
 _DIGEST_WAIT_S_MAX = 5.0
 _TAGS_BYTES_MAX = 16 << 20
 _TAG_PAGES_MAX = 1000
+_TAGS_PER_PAGE = "1000"
 
 
 class _TagList(msgspec.Struct, frozen=True):
@@ -161,8 +163,14 @@ class RegistryClient:
             raise DriverError(request.operation, f"the registry's answer for the range {span} has the wrong length")
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
-        tags: list[str] = []
-        path = f"/v2/{reference.path}/tags/list"
+        return tuple(dict.fromkeys([tag async for page in self.tag_pages(reference, credentials) for tag in page]))
+
+    async def tag_pages(
+        self, reference: Reference, credentials: Credentials | None, after: str = ""
+    ) -> AsyncGenerator[tuple[str, ...]]:
+        # Without `n`, some registries answer with only 100 tags at a time.
+        path = f"/v2/{reference.path}/tags/list?{urlencode({'n': _TAGS_PER_PAGE} | ({'last': after} if after else {}))}"
+        count = 0
         bytes_left = _TAGS_BYTES_MAX
         visited: set[str] = set()
         while path not in visited and len(visited) < _TAG_PAGES_MAX:
@@ -173,14 +181,15 @@ class RegistryClient:
             response, body = await self._session.read_with_retries(request, bytes_left)
             bytes_left -= len(body)
             try:
-                tags += bounded_json.decode_as(body, _TagList).tags
+                tags = bounded_json.decode_as(body, _TagList).tags
             except UNREADABLE as error:
                 raise DriverError("list tags", f"the registry's list of tags is invalid: {error}") from error
-            if len(tags) > bounded_json.VALUES_MAX:
+            if (count := count + len(tags)) > bounded_json.VALUES_MAX:
                 raise DriverError("list tags", f"the repository has more than {bounded_json.VALUES_MAX} tags")
+            yield tags
             next_page = response.links.get("next", {}).get("url")
             if not next_page:
-                return tuple(dict.fromkeys(tags))
+                return
             target = url_of(next_page, httpx.URL("http://registry" + path))
             path = target.raw_path.decode()  # Only the path is used: a list must not continue on another host.
         raise DriverError("list tags", f"the registry's list of tags does not end after {len(visited)} pages")

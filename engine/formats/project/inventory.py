@@ -63,6 +63,10 @@ class Label(enum.Enum):
     LEAVE_OUT = "leave out"
 
 
+HELPER = " (hook or job)"
+"""Follows the name of a service in the mounts of its hooks and of the project's `jobs`."""
+
+
 class Mount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="pascal"):
     """One use of a source by a service.
 
@@ -78,6 +82,11 @@ class Mount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, renam
     is_writable: bool
     label: Label = Label.NONE
     container_id: str = ""
+
+    @property
+    def owner(self) -> str:
+        """The service whose labels apply to it."""
+        return self.service.removesuffix(HELPER)
 
 
 class Obstacle(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal"):
@@ -189,7 +198,7 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     def mount_to_label(self, entry: Entry) -> Mount | None:
         """Return a mount whose label can include an entry or leave it out. An orphan's label cannot be changed."""
-        return next((mount for mount in entry.mounts if mount.service in self.services or not self.services), None)
+        return next((mount for mount in entry.mounts if mount.owner in self.services or not self.services), None)
 
 
 def folders_above(source: str) -> Iterator[str]:

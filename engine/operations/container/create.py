@@ -17,10 +17,13 @@ from engine.aggregates.container.id_rules import default_range_warnings
 from engine.aggregates.container.log_options import LogDriver, split_secrets
 from engine.aggregates.container.merge import merge
 from engine.aggregates.container.rules import RuleFacts
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.system.imports import ObjectRef
+from engine.aggregates.values.actor import parse_actor
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.recipe import Recipe
 from engine.aggregates.values.container.secrets import split_config
 from engine.aggregates.values.container.security import security_option
 from engine.aggregates.values.encrypted import EncryptedValue
@@ -37,12 +40,13 @@ from engine.eventlog.vault import Vault
 from engine.formats.oci import seccomp
 from engine.lib.errors import DriverError, NameInUseError, Rejected
 from engine.operations.container.new_mounts import NewMounts
+from engine.operations.container.recipes import about_hook
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.swarm.attachments import with_swarm_networks
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.planning import transactions
 from engine.planning.container import random_names
-from engine.planning.container.create import ContainerPlanner, Request
+from engine.planning.container.create import ContainerPlanner, Request, with_anonymous_volumes_of
 from engine.planning.transactions import unpublished_port_warnings
 from engine.reactors.container import ids
 from engine.reactors.container.removal_delay import RemovalDelay
@@ -58,10 +62,14 @@ class CreateOptions(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         platform: The platform that the image must have, as `linux/arm64`; "" for any.
         writable_submounts: Mounts below a read-only bind stay writable, as they did before API 1.44.
+        predecessor: The container that it replaces in an upgrade, and whose anonymous volumes and creator it gets.
+        image_id: The image to use, whatever the name in the configuration stands for now; or "".
     """
 
     platform: str = ""
     writable_submounts: bool = False
+    predecessor: ContainerState | None = None
+    image_id: str = ""
 
 
 class CreatedContainer(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +132,7 @@ class ContainerCreator:
             store.views, self._settings.config, facts, hostname=socket.gethostname(), new_name=store.entropy.hex_id
         )
         try:
-            image, warnings = self._find_image(request.image, options.platform)
+            image, warnings = self._find_image(options.image_id or request.image, options.platform)
         except Rejected:
             # Report errors in the request first, so that the client does not pull an image in vain.
             planner.checked(request, request.config)
@@ -135,14 +143,30 @@ class ContainerCreator:
         config, host = await self._adjuster.adjust(container_id, name, config, request.host)
         request = replace(request, host=host)
         plan = planner.plan(request, image, config, container_id, name=name, at=store.clock.now_ns())
+        if options.predecessor is not None:
+            plan = replace(plan, command=with_anonymous_volumes_of(options.predecessor, plan.command))
         volumes = map(ObjectRef.volume, transactions.volume_names(plan.command.mounts))
         store.docker_import.check_free((ObjectRef.container(name), *volumes))
         await self._check_mounted_images(plan.command)
         command = await self._mounts.checked(plan.command, facts, writable_submounts=options.writable_submounts)
         command = await self._with_encrypted_secrets(command, plan.env)
+        command = replace(command, recipe=await self._recipe(container_id, request, options, cause))
         await self._append(command, facts, cause)
         await self._mounts.prepare_volumes(command)
         return CreatedContainer(id=container_id, warnings=(*warnings, *volume_warnings, *plan.warnings))
+
+    async def _recipe(
+        self, container_id: ContainerID, request: Request, options: CreateOptions, cause: Cause
+    ) -> Recipe | None:
+        if request.origin is not None or request.host.auto_remove:
+            return None
+        earlier = options.predecessor and options.predecessor.recipe
+        return Recipe(
+            config=await self._encrypt(container_id, request.config),
+            uid=earlier.uid if earlier else parse_actor(cause.actor).host_user,
+            platform=options.platform,
+            writable_submounts=options.writable_submounts,
+        )
 
     async def _with_log_plugin(self, facts: RuleFacts, host: HostConfig) -> RuleFacts:
         """Return the facts with the container's log driver, if that is a plugin."""
@@ -214,6 +238,7 @@ class ContainerCreator:
                 commands = (
                     *transactions.create(replace(command, name=name)),
                     *ids.first_lease(self._settings, command),
+                    *about_hook(command.config.labels, self._store.views),
                 )
                 await self._store.log.execute(*encrypted_volumes, *commands, cause=cause)
 

@@ -14,6 +14,7 @@ from engine.drivers.interfaces.storage import Change, FileReader, FilesRoot, Pat
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.notes import note
+from engine.operations.container.recipes import record_copy
 from engine.operations.disk_usage import Sizes
 from engine.reactors.container.files.trees import ContainerTrees
 
@@ -56,22 +57,28 @@ class ContainerFiles:
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
     ) -> None:
-        """Unpack a tar into a directory of the container."""
+        """Unpack a tar into a directory of the container. If that is stopped, its recipe gets the files."""
         container_id = self._store.views.containers.find(container).container_id
         async with (
             self._trees.uploading(container_id),
             self._mounted(container_id, path, generated_files=False) as root,
         ):
+            state = self._store.container(container_id)
+            keeps_files = not state.alive and state.recipe is not None and state.recipe.gap is None
             try:
-                await self._trees.extract(
+                files = await self._trees.extract(
                     replace(root, requested_name=container),
                     path,
                     archive,
                     no_overwrite_dir_non_dir=no_overwrite_dir_non_dir,
                     copy_uid_gid=copy_uid_gid,
+                    keeps_files=keeps_files,
                 )
             finally:
                 self._sizes.invalidate(root.container_id)
+        if keeps_files:
+            files = files and [replace(file, is_of_user=copy_uid_gid) for file in files]
+            await record_copy(self._store, container_id, files, cause)
         await note(self._store, root.container_id, cause, "extract-to-dir")
 
     async def changes(self, container: str) -> Sequence[Change]:

@@ -1,7 +1,7 @@
 """Checks that each bind source of a project is still the one that its container has."""
 
 import posixpath
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -72,20 +72,6 @@ class MountChecks:
                 if state is not None and state.alive and await self._change_of(entry, mount, state) in _REPLACED:
                     found.append(ReplacedSource(mount.source, mount.service, state.name))
         return found
-
-    async def find_edited_file(self, inventory: Inventory, folder: str, services: Collection[str]) -> Mount | None:
-        """Return the mount of a read-only single file in a real folder that was changed after its container's start.
-
-        Only the containers of `services` count. Files that the project can write do not, because they may be data.
-        """
-        for entry in inventory:
-            if entry.kind is not Kind.FILE or entry.is_writable or not is_within(Folder(entry.source), Folder(folder)):
-                continue
-            for mount in (mount for mount in entry.mounts if mount.service in services):
-                state = self._store.views.containers.get(mount.container_id)
-                if state is not None and state.alive and await self._is_modified_since_start(mount, state):
-                    return mount
-        return None
 
     async def _is_modified_since_start(self, mount: Mount, state: ContainerState) -> bool:
         modified = datetime.fromisoformat((await self._container_files.stat(state.container_id, mount.path)).mtime)

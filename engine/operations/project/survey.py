@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL, owning_project
+from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL, owning_project, project_scope
 from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.path_info import Zone
@@ -122,7 +122,7 @@ class ProjectSurveyor:
     async def survey(self, request: SurveyRequest) -> Survey:
         """Find what each source of a project is. A source that cannot be examined gets that error as its obstacle."""
         views = self._store.views
-        containers = views.containers.of_scope(f"project/{request.project}")
+        containers = views.containers.of_scope(project_scope(request.project))
         finder = _SourceFinder(self._files, self._paths)
         mounts = mounts_of(containers, request.services, views)
         if request.purpose is Purpose.BACKUP:  # The containers say what the data is. The file only adds to it.
@@ -283,11 +283,6 @@ class ProjectSurveyor:
     async def replaced_sources(self, survey: Survey) -> list[ReplacedSource]:
         """Return the files and folders of which a running container has a former one."""
         return await self._mount_checks.replaced_sources(survey.inventory)
-
-    async def find_edited_file(self, survey: Survey, folder: str, services: Collection[str]) -> Mount | None:
-        """Return the mount of a read-only file in a folder that was changed after one of these services has started."""
-        real_folder = await self._files.real_path(normalized(folder))
-        return await self._mount_checks.find_edited_file(survey.inventory, real_folder, services)
 
     async def writers_of(self, project: str, paths: Sequence[str]) -> dict[str, str]:
         """Return those of the absolute paths that a project's containers can change, each with such a container.

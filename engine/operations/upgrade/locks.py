@@ -4,7 +4,9 @@ A lock exists only in memory, and lasts as long as the request that has taken it
 many minutes, so the client also sends heartbeats.
 """
 
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import trio
@@ -46,17 +48,24 @@ class RunLocks:
 
         A sentence is sent if there is a wait, and None every second.
         """
+        async with self.taken(project, send) as lock:
+            lock.heard_at = trio.current_time()
+            await send(lock)
+            while self._by_project.get(project) is lock:
+                await trio.sleep(PING_S)
+                await send(None)
+
+    @asynccontextmanager
+    async def taken(self, project: str, send: Callable[[str | None], Awaitable[None]]) -> AsyncIterator[RunLock]:
+        """Wait for a project's lock, and hold it during the block, without heartbeats."""
         if self._is_busy(project):
             await send(f"Waiting for another upgrade or rollback of {project}.")
         while self._is_busy(project):
             await send(None)
             await trio.sleep(PING_S)
-        lock = self._by_project[project] = RunLock(self._store.entropy.hex_id(), trio.current_time())
+        lock = self._by_project[project] = RunLock(self._store.entropy.hex_id(), math.inf)
         try:
-            await send(lock)
-            while self._by_project.get(project) is lock:
-                await trio.sleep(PING_S)
-                await send(None)
+            yield lock
         finally:
             self.release(project, lock)
 

@@ -10,6 +10,7 @@ import trio
 
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import project_scope
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.upgrade import Baseline, Member
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S
@@ -62,7 +63,7 @@ class ProjectObserver:
 
     def containers(self, project: str) -> list[ContainerState]:
         """Return the containers of a project's services."""
-        return self._store.views.containers.of_scope(f"project/{project}")
+        return self._store.views.containers.of_scope(project_scope(project))
 
     async def observe(self, project: str) -> list[Observation]:
         """Return the current state and listening ports of each container of a Compose project.
@@ -119,7 +120,7 @@ class ProjectObserver:
                     observation,
                     self.steady_since_ns(),
                     too_old_ns,
-                    may_listen=observation.state.roles[0] not in portless,
+                    may_listen=observation.state.role not in portless,
                 )
             ]
             if not names:

@@ -1,30 +1,28 @@
 """Plans a run of `docker upgrade`: collects the facts for planning/upgrade/plan.py, and makes all checks."""
 
-from collections.abc import Collection
+import hashlib
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.upgrade import Upgrade, UpgradeState, check_unlocked
-from engine.aggregates.values.container.compose import service_name
 from engine.aggregates.values.upgrade import Member
-from engine.aggregates.values.volume.folders import Data
+from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Kind, Method, Purpose
-from engine.lib import shell
+from engine.formats.project.inventory import Method, Purpose
 from engine.lib.errors import Rejected
+from engine.operations.container.recipes import copied_files
 from engine.operations.project.survey import ProjectSurveyor, Survey, SurveyRequest
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.rehearsal import RollbackRehearsal
-from engine.operations.upgrade.sessions import Assignment
+from engine.operations.upgrade.sessions import Assignment, Deploy
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.project.inventory import data_of
-from engine.planning.project.redirects import doubt_about
 from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import writes_to
 from engine.planning.upgrade.check import EXTENSION_S_MAX
-from engine.planning.upgrade.messages import listed
 from engine.planning.upgrade.plan import Facts, UpgradePlan
 from engine.planning.upgrade.switches import switched_sources
 from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
@@ -75,36 +73,20 @@ class UpgradePlanner:
             for name, service in request.services.items()
             if (image := views.images.get(images.id_of(service.image)))
         }
-        # `--all` accepts a replaced folder, and skips a project with a replaced file (`find_undeployed_change`).
-        replaced = () if request.is_repeated else await self._surveyor.replaced_sources(survey)
-        facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns(), replaced)
+        replaced = () if request.is_from_recipes else await self._surveyor.replaced_sources(survey)
+        outdated = dict(self._outdated_files(survey.containers, request))
+        facts = Facts(survey.inventory, empty, image_volumes, self._observer.steady_since_ns(), replaced, outdated)
         return Run(state, request, survey, UpgradePlan(state, request, facts, views))
 
-    async def find_undeployed_change(self, run: Run, recorded_image_ids: Collection[str]) -> str:
-        """Return what new containers would get besides images from registries, as a clause; or ""."""
-        if services := run.plan.with_other_settings():
-            return f"the containers of {listed(services)} have other settings than its files"
-        if services := run.plan.with_other_local_images(recorded_image_ids):
-            return f"a new image of {listed(services)} was built or loaded, but not deployed"
-        deployed = {service_name(state.config.labels) for state in run.plan.containers if state.has_been_started}
-        for entry in run.survey.inventory:  # No start has recorded where the binds of the other services have led.
-            is_unchecked = any(mount.service not in deployed for mount in entry.mounts)
-            if is_unchecked and (doubt := doubt_about(entry.links, self._store.views)):
-                return f"{doubt}, which a service would mount for the first time"
-        files = {mount.source for entry in run.survey.inventory if entry.kind is Kind.FILE for mount in entry.mounts}
-        if replaced := [found for found in await self._surveyor.replaced_sources(run.survey) if found.source in files]:
-            source, _, container = replaced[0]
-            return shell.message(
-                t"{source} was replaced, and {container} has the former one until `docker restart {container}`"
-            )
-        # The service may have reloaded that file, so this matters only on a night on which it would be restarted.
-        if run.request.invocation and (
-            edited := await self._surveyor.find_edited_file(
-                run.survey, run.request.invocation.project_folder, run.plan.services
-            )
-        ):
-            return f"{edited.source} was edited after {edited.service} has started, and an update would restart it"
-        return ""
+    def _outdated_files(
+        self, containers: Sequence[ContainerState], request: UpgradeRequest
+    ) -> Iterator[tuple[str, str]]:
+        """Yield each service with a path at which Compose has copied another content in than the file has now."""
+        for state in containers:
+            wanted = request.services[state.service].files if state.service in request.services else {}
+            for file in copied_files(self._store, state.recipe) if wanted and state.recipe else ():
+                if wanted.get(file.path) not in (None, hashlib.sha256(file.content).hexdigest()):
+                    yield state.service, file.path
 
     async def check(self, run: Run, cause: Cause) -> Run:
         """Check before an upgrade that its snapshot could be taken, and that a rollback would succeed.
@@ -125,8 +107,8 @@ class UpgradePlanner:
 
     def _replaced(self, run: Run) -> list[ContainerState]:
         """Return the containers that the upgrade stops, and may replace or remove."""
-        of_services = (state for state in run.plan.containers if service_name(state.config.labels) in run.plan.services)
-        return [*of_services, *run.plan.orphans]
+        of_services = (state for state in run.plan.containers if state.service in run.plan.services)
+        return [*of_services, *run.plan.orphans, *run.plan.restarted()]
 
     def _stopped_services(self, run: Run) -> set[str]:
         """Return the services that `compose stop` is run for.
@@ -136,14 +118,14 @@ class UpgradePlanner:
         if not run.request.online:
             return run.plan.services
         saved = list(map(data_of, run.survey.snapshot_trees))
-        writers = {service_name(state.config.labels) for state in run.plan.containers if self._writes(state, saved)}
+        writers = {state.service for state in run.plan.containers if self._writes(state, saved)}
         return writers & run.plan.services & run.plan.changes.keys()
 
-    def assignment(self, run: Run) -> Assignment:
+    def assignment(self, run: Run, deploy: Deploy | None) -> Assignment:
         config = self._settings.config
         services = self._stopped_services(run)
-        stopped = [state for state in run.plan.containers if service_name(state.config.labels) in services]
-        stopped += run.plan.orphans
+        stopped = [state for state in run.plan.containers if state.service in services]
+        stopped += (*run.plan.orphans, *run.plan.restarted())
         if not config.can_pause:
             saved = list(map(data_of, run.survey.snapshot_trees))
             stopped += (state for state in run.plan.containers if self._writes(state, saved))
@@ -160,7 +142,14 @@ class UpgradePlanner:
             tags=run.plan.images.tags_to_set(run.plan.services),
             stop_timeout_s=limits.timeout_s + sum(EXTENSION_S_MAX if seconds < 0 else seconds for seconds in grace_s),
             timeout_ns=run.request.timeout,
+            writable=[
+                parse_data(mount.source)
+                for entry in run.survey.inventory
+                for mount in entry.mounts
+                if entry.is_writable
+            ],
             compose_files=invocation.compose_files if invocation else (),
+            deploy=deploy,
         )
 
     def upgrade(self, run: Run, members: tuple[Member, ...], cause: Cause) -> Upgrade:
@@ -170,7 +159,7 @@ class UpgradePlanner:
         saved_names = tuple(data.name for data in saved_data)
         absent_names = tuple(tree.source for tree in survey.inventory.trees(Method.SNAPSHOT) if not tree.exists)
         writers = (state for state in plan.containers if state.alive and self._writes(state, saved_data))
-        paused = {service_name(writer.config.labels) for writer in writers} - self._stopped_services(run)
+        paused = {writer.service for writer in writers} - self._stopped_services(run)
         return Upgrade(
             number=state.count + 1,
             began_at=self._store.clock.now_ns(),

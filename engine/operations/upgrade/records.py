@@ -1,13 +1,13 @@
-"""Records how a person has run `docker upgrade`, so that `docker upgrade --all` can repeat it."""
+"""Records a person's `docker upgrade`, which is their consent to the updates of `docker upgrade --all`."""
 
 from engine.aggregates.catalog import TIMER
 from engine.aggregates.decider import Cause
-from engine.aggregates.timer import DIGEST_KEY_OWNER, UPGRADES, RecordUpgrade, UpgradeRecord
+from engine.aggregates.timer import UPGRADES, RecordUpgrade, UpgradeRecord
 from engine.aggregates.values.actor import parse_actor
 from engine.aggregates.values.upgrade import Outcome
 from engine.eventlog.store import StateStore
 from engine.planning.upgrade.messages import is_complete_but_for_choices
-from engine.planning.upgrade.wanted import UpgradeRequest, local_image_ids
+from engine.planning.upgrade.wanted import UpgradeRequest
 
 
 class UpgradeRecords:
@@ -19,11 +19,6 @@ class UpgradeRecords:
     def get(self, project: str) -> UpgradeRecord | None:
         return self._store.log.state(TIMER, UPGRADES).records.get(project)
 
-    async def has_model(self, project: str, request: UpgradeRequest) -> bool:
-        """Return whether a request has the model of the project's record."""
-        record = self.get(project)
-        return record is not None and record.model_digest == await self._digest(request)
-
     async def record(
         self, project: str, request: UpgradeRequest, outcome: Outcome, cause: Cause, *, has_upgraded: bool
     ) -> None:
@@ -32,29 +27,18 @@ class UpgradeRecords:
         A run with `--online` is recorded whatever its result, because its record only keeps the timer away. A run
         that has found nothing to upgrade leaves that record, or the timer could take a customer's writes back.
         """
-        if request.invocation is None or request.is_repeated or request.dry_run:
+        former = self.get(project)
+        if request.is_repeated or request.dry_run:
             return
-        if (former := self.get(project)) is not None and former.is_online and not (request.online or has_upgraded):
+        if former is not None and former.is_online and not (request.online or has_upgraded):
             return
         if request.online or (not request.only and is_complete_but_for_choices(outcome)):
-            images = (local_image_ids(service, self._store.views) for service in request.services.values())
             record = UpgradeRecord(
-                local_image_ids=tuple(sorted({image_id for ids in images for image_id in ids})),
-                uid=host_user(cause),
-                invocation=request.invocation,
+                uid=parse_actor(cause.actor).host_user,
+                invocation=request.invocation or (former.invocation if former else None),
                 no_rollback=request.no_rollback,
                 is_online=request.online,
                 timeout_ns=request.timeout,
-                model_digest=await self._digest(request),
+                has_hooks=any(service.has_hooks for service in request.services.values()),
             )
             await self._store.log.execute(RecordUpgrade(timer=UPGRADES, project=project, record=record), cause=cause)
-
-    async def _digest(self, request: UpgradeRequest) -> str:
-        """With a plain hash, a reader of the log could test guesses of the model's passwords."""
-        return await self._store.vault.digest(DIGEST_KEY_OWNER, request.model_hash.encode())
-
-
-def host_user(cause: Cause) -> int | None:
-    """Return the uid that the kernel has reported for the client; None unless that is a process of the host."""
-    actor = parse_actor(cause.actor)
-    return None if actor.container_id or actor.is_unidentified or actor.forwarded_for else actor.uid

@@ -24,7 +24,7 @@ from engine.aggregates.upgrade import (
     UpgradeState,
     check_unlocked,
 )
-from engine.aggregates.values.container.compose import project_of
+from engine.aggregates.values.container.compose import lone_project, project_of
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.upgrade import Outcome
 from engine.aggregates.values.volume.folders import Folder
@@ -106,8 +106,9 @@ class RollbackOperations:
 
     def find(self, name: str) -> UpgradeState:
         views = self._store.views
-        if (state := views.upgrades.get(name)) is not None and (state.kept or state.is_locked):
-            return state
+        for state in filter(None, map(views.upgrades.get, (name, lone_project(name)))):
+            if state.kept or state.is_locked:
+                return state
         container = views.containers.named(name)
         if container is not None and (project := project_of(container.config.labels)) not in ("", name):
             raise Rejected(Reason.INVALID, f"only a whole project goes back, and {name} belongs to {project}")
@@ -125,6 +126,7 @@ class RollbackOperations:
         """
         views = self._store.views
         state = self.find(name)
+        name = state.project
         check_unlocked(state)
         reason = "a user asked to forget it"
         commands: list[Command] = [
@@ -155,6 +157,7 @@ class RollbackOperations:
         """
         store = self._store
         state = self.find(name)
+        name = state.project
         revision = self._revision(name)
 
         def check_revision(planned: str) -> None:

@@ -26,8 +26,10 @@ from engine.operations.upgrade.observer import ProjectObserver
 from engine.operations.upgrade.planner import Run, UpgradePlanner
 from engine.operations.upgrade.records import UpgradeRecords
 from engine.operations.upgrade.sessions import Session, Sessions, Step
+from engine.operations.upgrade.successors import Succession
 from engine.operations.upgrade.tags import LocalTags, TagChecks
 from engine.planning.upgrade import messages, pins
+from engine.planning.upgrade.coverage import Uncovered
 from engine.planning.upgrade.local_tags import still_aside
 from engine.planning.upgrade.tags import Answer
 from engine.planning.upgrade.wanted import UpgradeRequest
@@ -45,19 +47,17 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         registries: The host names of the registries that a preview with credentials would ask for digests.
         answers: The digests that the registries have reported, by image name. The client sends them back in its next
             requests.
-        errors: The error for each image name about which its registry has not answered.
+        failed_pulls: The error for each service with an image about which its registry has not answered.
         pulls: The images to pull for each service, as `name@digest`.
         missing: The selected services whose image is not on this host.
-        changed: For `docker upgrade --all`: why the run would deploy more than new images, as a clause; or "".
     """
 
     selected: Sequence[str] = ()
     registries: Sequence[str] = ()
     answers: Mapping[str, Answer] = {}
-    errors: Mapping[str, str] = {}
+    failed_pulls: Mapping[str, str] = {}
     pulls: Mapping[str, Sequence[str]] = {}
     missing: Sequence[str] = ()
-    changed: str = ""
 
 
 class Instruction(NamedTuple):
@@ -72,9 +72,12 @@ class Instruction(NamedTuple):
     force_recreate: bool = False
 
 
-Message = str | RunLock | Upgrade | Instruction | Outcome | None
-"""A sentence for the user, the client's lock, the upgrade that has begun, a command to run, the result, or a ping."""
+Message = str | RunLock | Upgrade | Instruction | Uncovered | Outcome | None
+"""A sentence for the user, the client's lock, the upgrade that has begun, a command to run, what is not
+covered, the result, or a ping."""
 Send = Callable[[Message], Awaitable[None]]
+Performer = RunLock | Callable[[Run], Succession] | None
+"""Who replaces the containers: a client with Compose, which may have a lock, or the engine."""
 
 
 class UpgradeRuns:
@@ -117,35 +120,26 @@ class UpgradeRuns:
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
             return Preview()
-        if changed := await self._beyond_images(run):
-            return Preview(changed=changed)
         names = run.plan.images.to_ask(run.plan.selected)
         errors: Mapping[str, str] = {}
         if credentials is not None:
             running = run.plan.images.running_digests
             answers, errors = await self._tags.ask(project, request, names, running, credentials, cause)
             run = await self._planner.plan(project, replace(request, answers=answers))
-            if changed := await self._beyond_images(run):
-                return Preview(changed=changed)
         plan = run.plan
         selected = sorted(plan.selected)
         return Preview(
             selected=selected,
             registries=sorted({parse(name).domain for name in names}),
             answers=run.request.answers,
-            errors=errors,
+            failed_pulls={
+                name: errors[image]
+                for name, service in request.services.items()
+                for image in service.images & errors.keys()
+            },
             pulls={name: plan.to_pull(name) for name in selected},
             missing=[name for name in selected if request.services[name].image in plan.missing_images(name)],
         )
-
-    async def _beyond_images(self, run: Run) -> str:
-        """Return why a run of `docker upgrade --all` would deploy more than new images, as a clause; or ""."""
-        if not run.request.is_repeated:
-            return ""
-        record = self.records.get(run.state.project)
-        if record is None or not await self.records.has_model(run.state.project, run.request):
-            return "Compose now reads other settings than at its last `docker upgrade`"
-        return await self._planner.find_undeployed_change(run, record.local_image_ids)
 
     async def run(self, project: str, request: UpgradeRequest, send: Send, cause: Cause) -> None:
         """Upgrade a Compose project if its containers differ from the services in the request.
@@ -156,26 +150,26 @@ class UpgradeRuns:
         """
         lock = self.locks.renew(project, request.lock) if request.lock else None
         try:
-            count = self._store.log.state(UPGRADE, project).count
-            outcome = await self._run(project, request, lock, send, cause)
-            has_upgraded = self._store.log.state(UPGRADE, project).count > count
-            await self.records.record(project, request, outcome, cause, has_upgraded=has_upgraded)
+            outcome = await self.perform(project, request, send, cause, lock)
         finally:
             if lock is not None:
                 self.locks.release(project, lock)
         await send(outcome)
 
-    async def _run(
-        self, project: str, request: UpgradeRequest, lock: RunLock | None, send: Send, cause: Cause
-    ) -> Outcome:
+    async def perform(self, project: str, request: UpgradeRequest, send: Send, cause: Cause, by: Performer) -> Outcome:
+        """Like `run`, for a caller that has the lock. Return the outcome."""
+        count = self._state(project).count
+        outcome = await self._run(project, request, by, send, cause)
+        await self.records.record(project, request, outcome, cause, has_upgraded=self._state(project).count > count)
+        return outcome
+
+    async def _run(self, project: str, request: UpgradeRequest, by: Performer, send: Send, cause: Cause) -> Outcome:
         run = await self._planner.plan(project, request)
         if not run.plan.containers:
             return messages.without_containers(project, request.projects_in_folder)
         if run.plan.changes and not request.dry_run:
             await self._observer.settle(project, send)
             run = await self._planner.plan(project, request)
-        if changed := await self._beyond_images(run):
-            raise Rejected(Reason.CONFLICT, f"{project} has just changed: {changed}")
         plan = run.plan
         if plan.changes or request.dry_run:
             run = await self._planner.check(run, cause)
@@ -185,6 +179,9 @@ class UpgradeRuns:
         if (plan.changes or request.dry_run) and not refusals:
             for sentence in describe(run.survey.inventory):
                 await send(sentence)
+        if request.is_repeated:  # Its own warning and message tell of it, so it is only a row of the table.
+            for refusal in (*refusals, *(omission for omission in plan.omissions if omission.exit_code)):
+                await send(Uncovered(project, refusal.text, refusal.advice, is_refusal=True))
         troubles = self._observer.troubles(project, plan.selected)
         if request.dry_run:
             changes = {} if refusals else plan.changes
@@ -193,7 +190,7 @@ class UpgradeRuns:
             return await self._report_run(run, outcome, cause)
         await self._note_images(project, plan.pulled_or_replaced(), cause)
         if plan.changes and not refusals:
-            outcome = await self._upgrade(run, lock, send, cause)
+            outcome = await self._upgrade(run, by, send, cause)
             await self._note_images(project, (), cause)
         else:
             pinned = plan.selected.intersection(pins.pinned_services(request.services))
@@ -203,7 +200,7 @@ class UpgradeRuns:
             await self._remove_old_images(run, send, cause)
         return outcome
 
-    async def _upgrade(self, run: Run, lock: RunLock | None, send: Send, cause: Cause) -> Outcome:
+    async def _upgrade(self, run: Run, by: Performer, send: Send, cause: Cause) -> Outcome:
         store = self._store
         project = run.state.project
         upgrade = self._planner.upgrade(run, await self._observer.members(project), cause)
@@ -217,7 +214,8 @@ class UpgradeRuns:
             ):
                 raise Rejected(Reason.CONFLICT, f"the containers of {project} have just changed: try again")
 
-        session = self._sessions.open(project, self._planner.assignment(run))
+        lock, deploy = (None, by(run).deploy) if callable(by) else (by, None)
+        session = self._sessions.open(project, self._planner.assignment(run, deploy))
         try:
             with trio.CancelScope(shield=True):
                 await store.log.execute(
@@ -229,7 +227,8 @@ class UpgradeRuns:
         try:
             await send(upgrade)
             await send(f"Updating {messages.described(upgrade.changes)}.")
-            if connected := set(session.assignment.stopped_services) - upgrade.changes.keys():
+            stopped = {*session.assignment.stopped_services, *(state.service for state in run.plan.restarted())}
+            if connected := stopped - upgrade.changes.keys():
                 await send(f"Also restarting, for a consistent snapshot: {', '.join(sorted(connected))}.")
             return await self._follow(session, run, upgrade, lock, send)
         finally:
@@ -239,7 +238,7 @@ class UpgradeRuns:
     async def _follow(self, session: Session, run: Run, upgrade: Upgrade, lock: RunLock | None, send: Send) -> Outcome:
         """Pass the workflow's instructions and progress on to the client, and return the outcome."""
         sent_step, last_status, ping_at = None, "", 0.0
-        must_recreate = run.plan.replaces_network
+        must_recreate = run.plan.recreates_all
         while (state := self._state(session.project)).is_locked and state.count == run.state.count + 1:
             if lock is not None and lock.is_silent and session.needs_client:
                 session.fail(_CLIENT_GONE)

@@ -7,19 +7,23 @@ restarted in the middle, and the upgrade has failed. It is then normally rolled 
 """
 
 import enum
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
 import trio
 
+from engine.aggregates.catalog import UPGRADE
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
 from engine.aggregates.upgrade import check_unlocked
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.upgrade import Failure
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Data, Folder, is_within
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
+from engine.planning.snapshot import source_of
 from engine.planning.upgrade.check import Check, Verdict
 
 DRAIN_S = 30.0
@@ -31,6 +35,10 @@ class Step(enum.Enum):
 
     STOP = "stop"
     UP = "up"
+
+
+Deploy = Callable[[Cause, Cause], Awaitable[str]]
+"""Replaces and starts the containers for a workflow and a user, and returns why that has failed, or ""."""
 
 
 class Assignment(NamedTuple):
@@ -46,6 +54,8 @@ class Assignment(NamedTuple):
         tags: The tags to set before `compose up`, each with the `name@digest` or the id of its image.
         stop_timeout_s: The time that the client gets for `compose stop`.
         timeout_ns: The user's `--timeout`, or 0.
+        writable: The sources that the inventory knows to be writable, whether the snapshot has them or not.
+        deploy: Takes the place of the client and its Compose.
         compose_files: The files that the labels of new containers are to name, if Compose gets their model on its
             standard input, and so does not know them.
     """
@@ -59,7 +69,9 @@ class Assignment(NamedTuple):
     tags: Mapping[str, str]
     stop_timeout_s: float
     timeout_ns: int
+    writable: Collection[Data] = ()
     compose_files: Sequence[str] = ()
+    deploy: Deploy | None = None
 
 
 class Phase(enum.Enum):
@@ -139,7 +151,8 @@ class Session:
 
     @property
     def needs_client(self) -> bool:
-        return self._phase in (Phase.SAVING, Phase.STOPPING, Phase.SAVED, Phase.STARTING)
+        is_early = self._phase in (Phase.SAVING, Phase.STOPPING, Phase.SAVED, Phase.STARTING)
+        return is_early and self.assignment.deploy is None
 
     @property
     def verdict(self) -> Verdict | None:
@@ -182,7 +195,7 @@ class Session:
         self._check = check
 
     def skip_up(self) -> None:
-        """Go on without the client, because the upgrade only removes containers."""
+        """Go on without the client, because the upgrade only removes containers, or needs no Compose."""
         self._enter(Phase.CHECKING)
 
     def end(self, verdict: Verdict) -> None:
@@ -251,6 +264,19 @@ class Sessions:
             if session.token == token and session.phase not in _FAILURES:
                 return session
         raise Rejected(Reason.CONFLICT, "the upgrade that this request belongs to has ended")
+
+    def check_start(self, token: str, container: ContainerState) -> None:
+        """Fail an upgrade whose client starts a container that could write where a rollback would not look."""
+        session = self.by_token(token)
+        views = self._store.views
+        upgrade = self._store.log.state(UPGRADE, session.project).open
+        for data in filter(None, (source_of(point, views) for point in container.mounts if point.rw)):
+            volume = views.volumes.get(data.name)
+            is_new = upgrade is not None and volume is not None and volume.created_at >= upgrade.began_at
+            if not (is_new or any(is_within(data, known) for known in session.assignment.writable)):
+                cause = f"{container.name} would write to {data.name}, which the snapshot does not know"
+                session.fail(Failure(cause=f"{cause}. Mount it in a service too", is_interruption=True))
+                raise Rejected(Reason.CONFLICT, cause)
 
     def admitting(self, token: str, projects: Collection[str]) -> AbstractContextManager[None]:
         """Check that a request may change containers or networks of these projects, and return a context to run it in.

@@ -1,10 +1,12 @@
 """Asks registries for the digests of a project's tags, and moves those tags on this host."""
 
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from itertools import batched
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import UPGRADE
 from engine.aggregates.decider import Cause
@@ -91,26 +93,26 @@ class TagChecks:
         services = {service.image: name for name, service in sorted(request.services.items(), reverse=True)}
         for name in sorted(filter(pins.has_version, services.keys() & names)):
             last = newer.get(name)
-            is_due = last is None or now_ns - last.listed_at >= pins.LISTING_INTERVAL_NS
+            is_due = last is None or last.read_until or now_ns - last.listed_at >= pins.LISTING_INTERVAL_NS
             if is_due and not answers[name].problem:
-                found = await self._newer_tags(references[name], credentials)
-                known = last.tags if last else ()
-                newer[name] = NewerTags(
-                    service=services[name], listed_at=now_ns, tags=known if found is None else found
-                )
+                known = replace(last or NewerTags(service="", listed_at=0), service=services[name], listed_at=now_ns)
+                newer[name] = await self._newer_tags(references[name], credentials, known)
         await store.log.execute(NoteImages(project=project, tags=tags, newer_tags=newer), cause=cause)
         return Asked(answers, errors)
 
-    async def _newer_tags(self, reference: Reference, credentials: Mapping[str, Credentials]) -> tuple[str, ...] | None:
-        """Return the later versions of a pinned tag; None if the registry's list is refused, too long or too slow."""
+    async def _newer_tags(self, reference: Reference, logins: Mapping[str, Credentials], known: NewerTags) -> NewerTags:
+        """Read a repository's tags for a limited time, from where the last run has stopped."""
+        newer, read_until = known.tags if known.read_until else (), ""
+        pages = self._registries.tag_pages(reference, credentials_for(reference, logins), known.read_until)
         with trio.move_on_after(LISTING_S_MAX), suppress(DriverError):
-            tags = await self._registries.tags(reference, credentials_for(reference, credentials))
-            newer: tuple[str, ...] = ()
-            for start in range(0, len(tags), _TAGS_PER_STEP):
-                newer = pins.newer_tags(reference.tag, (*newer, *tags[start : start + _TAGS_PER_STEP]))
-                await trio.lowlevel.checkpoint()
-            return newer
-        return None
+            async with aclosing(pages):
+                async for page in pages:
+                    for tags in batched(page, _TAGS_PER_STEP, strict=False):
+                        newer, read_until = pins.newer_tags(reference.tag, (*newer, *tags)), tags[-1]
+                        await trio.lowlevel.checkpoint()
+            return replace(known, tags=newer, is_unread=False, read_until="")
+        newer = pins.newer_tags(reference.tag, (*known.tags, *newer))
+        return replace(known, tags=newer, is_unread=True, read_until=read_until[: pins.TAG_LENGTH_MAX])
 
 
 class LocalTags:

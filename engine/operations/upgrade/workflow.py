@@ -5,7 +5,7 @@ early, the upgrade has failed. A rollback is resumed until it has ended (rollbac
 """
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, cast
@@ -27,7 +27,6 @@ from engine.aggregates.upgrade import (
     Upgrade,
     UpgradeState,
 )
-from engine.aggregates.values.container.compose import service_name
 from engine.aggregates.values.upgrade import Failure
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.drivers.interfaces.snapshots import Progress
@@ -162,7 +161,8 @@ class UpgradeWorkflow:
             await until_first(stop_services, partial(self._observer.pass_stop_signals_on, assignment.stopped_ids))
 
         async def stop_services() -> None:
-            if assignment.stopped_services and (problem := await self._run_stop(session, upgrade)):
+            uses_compose = assignment.stopped_services and assignment.deploy is None
+            if uses_compose and (problem := await self._run_stop(session, upgrade)):
                 session.fail(Failure(cause=problem, is_interruption=True))
                 await trio.lowlevel.checkpoint()
             states = filter(None, map(store.views.containers.get, assignment.stopped_ids))
@@ -190,10 +190,18 @@ class UpgradeWorkflow:
         for state in filter(None, map(store.views.containers.get, session.assignment.orphan_ids)):
             await self._containers.remove(state, cause, force=True, volumes=False, requester=upgrade.by)
         await self._tags.point(session.assignment.tags, cause)
+
+        async def start_others() -> None:
+            if not upgrade.is_online:  # They were stopped only for the snapshot, and need not wait for a migration.
+                await self._start_others(upgrade, upgrade.services)
+            await trio.sleep_forever()
+
+        deploy = session.assignment.deploy
         if upgrade.services:
-            tasks = (partial(task, session, check) for task in (self._run_up, self._watch_up, self._watch_hooks))
-            await until_first(*tasks, partial(self._observer.pass_stop_signals_on, upgrade.container_ids))
-        else:
+            up = self._run_up if deploy is None else partial(self._deploy, partial(deploy, cause, upgrade.by))
+            tasks = (partial(task, session, check) for task in (up, self._watch_up, self._watch_hooks))
+            await until_first(*tasks, start_others, partial(self._observer.pass_stop_signals_on, upgrade.container_ids))
+        if deploy is not None or not upgrade.services:
             session.skip_up()
         await trio.lowlevel.checkpoint()
         await store.log.execute(ReportApplied(project=project), cause=cause)
@@ -217,9 +225,15 @@ class UpgradeWorkflow:
                 kinds = "`post_start`" if is_stopped_already else "`pre_stop` or `post_start`"
                 check.note_failed_hook(up.failed_hook, f"a {kinds} hook of {up.failed_hook} has failed")
             if not await self._may_repeat_up(session.project, check):
-                failure = check.failure_of_up(f"has failed with exit code {code}")
+                failure = check.failure_of_up(f"`docker compose up` has failed with exit code {code}")
                 is_killed = not 0 < code <= _SIGNALLED and not failure.services
                 session.fail(replace(failure, is_interruption=failure.is_interruption or is_killed))
+                return
+
+    async def _deploy(self, deploy: Callable[[], Awaitable[str]], session: Session, check: Check) -> None:
+        while problem := await deploy():
+            if not await self._may_repeat_up(session.project, check):
+                session.fail(check.failure_of_up(problem))
                 return
 
     async def _may_repeat_up(self, project: str, check: Check) -> bool:
@@ -241,7 +255,7 @@ class UpgradeWorkflow:
                 if isinstance(event := recorded.event, ContainerExited) and event.exit_code:
                     for hook in hooks_of(session.project, store.views):
                         if hook.container_id == recorded.key:
-                            service = service_name(hook.config.labels)
+                            service = hook.service
                             text = f"a `pre_start` hook of {service} has exited with code {event.exit_code}"
                             check.note_failed_hook(service, text)
 
@@ -274,7 +288,7 @@ class UpgradeWorkflow:
             left = tuple(sorted(broken_ids.intersection(container_ids)))
             breakage = replace(breakage, container_ids=left) if left else None
         new = (container for container in containers if container.container_id not in upgrade.container_ids)
-        crashed = {service_name(container.config.labels) for container in new if container.restart_count}
+        crashed = {container.service for container in new if container.restart_count}
         crashed.difference_update(*(failure.services for failure in unrepaired))
         troubles = self._observer.troubles(
             project, upgrade.broken_services.intersection(selected) - set(upgrade.changes)

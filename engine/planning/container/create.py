@@ -337,6 +337,18 @@ class ContainerPlanner:
             raise Rejected(error.reason, f"could not get container for {name}: {error.message}") from error
 
 
+def with_anonymous_volumes_of(predecessor: ContainerState, command: CreateContainer) -> CreateContainer:
+    """Give a new container the volumes of the one that it replaces, wherever it would get a new, anonymous one."""
+    former = {point.destination: point for point in predecessor.mounts if point.type == "volume"}
+    mounts = (
+        replace(point, name=old.name, source=old.source, driver=old.driver)
+        if point.anonymous and (old := former.get(point.destination))
+        else point
+        for point in command.mounts
+    )
+    return replace(command, mounts=tuple(mounts))
+
+
 def volumes_of(command: CreateContainer, drivers: Mapping[str, VolumeDriver] = DOCKERS) -> tuple[CreateVolume, ...]:
     """Return commands for the volumes that a container needs, each once. Existing volumes are unchanged."""
     volumes: dict[str, CreateVolume] = {}

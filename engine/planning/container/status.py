@@ -1,7 +1,11 @@
 """The status of a container in Docker's terms."""
 
+from collections.abc import Collection, Sequence
+
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import depends_on
+from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.container.health import HealthStatus
 
 _DOCKER_STATUS = {
@@ -52,3 +56,17 @@ def is_stopped(state: ContainerState) -> bool:
 def has_completed(state: ContainerState) -> bool:
     """Return whether the container's program has ended by itself and without an error, and is not started again."""
     return is_stopped(state) and state.has_been_started and state.exit_code == 0 and not state.was_interrupted
+
+
+def awaited_jobs(containers: Sequence[ContainerState], by: Collection[str] | None = None) -> set[str]:
+    """Return the services of a project whose completion the running ones await, also through other such jobs.
+
+    `by` names other services to begin with.
+    """
+    awaiting = {state.service for state in containers if not is_stopped(state)} if by is None else set(by)
+    jobs: set[str] = set()
+    while awaiting:
+        needs = (depends_on(state.config.labels) for state in containers if state.service in awaiting)
+        awaiting = {name for found in needs for name, need in found.items() if need is Need.COMPLETED} - jobs
+        jobs |= awaiting
+    return jobs

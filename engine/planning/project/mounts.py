@@ -4,13 +4,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, WORKING_DIR_LABEL, project_of, service_name
+from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, WORKING_DIR_LABEL, project_of
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import SNAPSHOT_LABEL, excluded_paths, included_paths
 from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.aggregates.volume import VolumeState
-from engine.formats.project.inventory import Inventory, Label, Mount
+from engine.formats.project.inventory import HELPER, Inventory, Label, Mount
 from engine.planning.project.services import WantedMount, WantedService
 from engine.planning.snapshot import bound_folder, normalized, places_of, source_of
 from engine.projections.views import Views
@@ -23,17 +23,18 @@ def mounts_of(containers: Sequence[ContainerState], services: Mapping[str, Wante
     """
     mounts = []
     for state in containers:
-        service = service_name(state.config.labels)
+        service = state.service
         labels = services[service].labels if service in services else state.config.labels or {}
         for point in state.mounts:
             if (data := source_of(point, views)) is not None:
                 mounts.append(_mount(service, point.destination, data.name, point.rw, labels, state.container_id))
     for service, wanted in services.items():
-        for path, mount in wanted.mounts.items():
-            if mount.source and wanted.replicas:
-                mounts.append(
-                    _mount(service, normalized(path), _source(mount, views), mount.is_writable, wanted.labels)
-                )
+        # A helper may mount another source at the same path, which must not look like a change of the service.
+        for user, used in ((service, wanted.mounts.items()), (service + HELPER, wanted.helper_mounts)):
+            for path, mount in used:
+                if mount.source and wanted.replicas:
+                    source = _source(mount, views)
+                    mounts.append(_mount(user, normalized(path), source, mount.is_writable, wanted.labels))
     return mounts
 
 
@@ -58,7 +59,8 @@ def _source(mount: WantedMount, views: Views) -> str:
 
 def volume_named(name: str, services: Mapping[str, WantedService], views: Views) -> VolumeState | None:
     """Return a volume's state. One that Compose has yet to create has only its driver and its options."""
-    wanted = (mount for service in services.values() for mount in service.mounts.values() if mount.source == name)
+    mounts = (pair for service in services.values() for pair in (*service.mounts.items(), *service.helper_mounts))
+    wanted = (mount for _, mount in mounts if mount.source == name)
     return views.volumes.get(name) or next(map(_planned_volume, wanted), None)
 
 
@@ -105,7 +107,7 @@ def places_of_other_projects(project: str, views: Views) -> dict[str, ForeignPla
 def unmatched_labels(inventory: Inventory, services: Mapping[str, WantedService]) -> Iterator[str]:
     """Yield a warning for each path in a label `ishmael.snapshot` at which the service mounts nothing."""
     for name, service in services.items():
-        mounted = {mount.path for entry in inventory for mount in entry.mounts if mount.service == name}
+        mounted = {mount.path for entry in inventory for mount in entry.mounts if mount.owner == name}
         mounted.update(map(normalized, service.mounts))
         for path in sorted({*included_paths(service.labels), *excluded_paths(service.labels)} - mounted):
             yield f"The label {SNAPSHOT_LABEL} of {name} has no effect for {path}: nothing is mounted there."

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.upgrade import Upgrade
-from engine.aggregates.values.container.compose import owning_project
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.volume.folders import Folder, is_within
@@ -110,7 +109,7 @@ def last_resolved(state: ContainerState, source: str, views: Views) -> ResolvedP
     candidates = [earlier for earlier in before if source in earlier.resolved_binds]
     if not candidates:
         return ResolvedPath(source) if upgrade.is_repeated else None
-    replaced = max(candidates, key=lambda earlier: (earlier.roles[0] == state.roles[0], earlier.started_at))
+    replaced = max(candidates, key=lambda earlier: (earlier.role == state.role, earlier.started_at))
     return replaced.resolved_binds[source]
 
 
@@ -131,7 +130,7 @@ def _writable_paths(state: ContainerState, views: Views) -> Iterator[str]:
 
 def _creating_upgrade(state: ContainerState, views: Views) -> Upgrade | None:
     """Return the open or the last upgrade of a container's project, if that has created the container."""
-    upgrades = views.upgrades.get(owning_project(state.config.labels))
+    upgrades = views.upgrades.get(state.project)
     if upgrades is None:
         return None
     upgrade = upgrades.open

@@ -38,7 +38,7 @@ def refusals_of(inventory: Inventory) -> Iterator[Omission]:
         if entry.obstacle is None or entry.is_undecided:
             continue
         if entry.category is Category.WRITABLE and (mount := inventory.mount_to_label(entry)):
-            by_service.setdefault(mount.service, {})[mount.path] = entry.obstacle
+            by_service.setdefault(mount.owner, {})[mount.path] = entry.obstacle
         elif inventory.purpose is Purpose.BACKUP:
             yield refusal(f"data {entry.source}", *_about_backup(entry, entry.obstacle))
     for service, obstacles in by_service.items():

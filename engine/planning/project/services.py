@@ -27,7 +27,10 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
             engine.
         mounted_images: The sources of its mounts of the type `image`.
         hook_images: The image of each of its `pre_start` hooks.
+        has_hooks: It has a hook of any kind.
         mounts: Its volumes and binds, by their paths in the container.
+        helper_mounts: The same for its hooks, with their paths. The first service also has those of `jobs`.
+        files: The SHA-256 of each config and secret that Compose copies into its containers, by their paths.
         networks: The keys of its networks in the file.
         depends_on: The condition for each service that it depends on, such as `service_healthy`.
         shares_with: The services whose namespaces or volumes it uses. Compose replaces it together with them.
@@ -42,7 +45,10 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     replicas: int = 1
     mounted_images: tuple[str, ...] = ()
     hook_images: tuple[str, ...] = ()
+    has_hooks: bool = False
     mounts: dict[str, WantedMount] = {}
+    helper_mounts: tuple[tuple[str, WantedMount], ...] = ()
+    files: dict[str, str] = {}
     networks: tuple[str, ...] = ()
     depends_on: dict[str, str] = {}
     shares_with: tuple[str, ...] = ()

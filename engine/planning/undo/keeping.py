@@ -128,6 +128,7 @@ def _creation(state: ContainerState, removed_at: int, *, was_running: bool) -> C
         links=state.links,
         needs_copy_up=False,
         earlier=earlier,
+        recipe=state.recipe,
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, depends_on, is_hook, service_name
+from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, depends_on, is_hook
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import ContainerID
@@ -164,7 +164,7 @@ class _History:
     def add(self, observations: Sequence[Observation], statuses: Sequence[_Status], now_s: float) -> None:
         self.recent |= {status.service: (status, now_s) for status in reversed(statuses)}
         for state in (observation.state for observation in observations):
-            service = service_name(state.config.labels)
+            service = state.service
             self._exits[state.container_id] = state.exits
             self._needs[service] = {*self._needs.get(service, ()), *depends_on(state.config.labels)}
 
@@ -191,7 +191,7 @@ class _CrashLoops:
         self._unready = {status.service for status in statuses if self._may_become_ready(status)}
         unready = self._unready | were_unready
         for state in (observation.state for observation in observations):
-            if (service := service_name(state.config.labels)) not in self._changed:
+            if (service := state.service) not in self._changed:
                 continue
             if state.restart_count:
                 self._first_crash_s.setdefault(state.container_id, now_s)
@@ -270,7 +270,7 @@ class Check:
         slow = (status for status in statuses if status.activity is _Activity.JOB or status.is_unhealthy)
         self.waiting_for = next((f"Waiting: {status.text}." for status in slow if not status.is_old), "")
         is_over = self._deadline.has_passed or any(map(self._is_hopeless, statuses))
-        return self.failure_of_up("has not ended in time") if is_over else None
+        return self.failure_of_up("The new version was not started in time") if is_over else None
 
     def _is_hopeless(self, status: _Status) -> bool:
         since_s = self._deadline.now_s - self._limits.observation_s
@@ -299,16 +299,12 @@ class Check:
         hook = _Status(service, _Activity.DOWN, text)
         self._phase = self._starting._replace(failed_hooks=(*self._starting.failed_hooks, hook))
 
-    def failure_of_up(self, how: str) -> Failure:
-        """Describe why `docker compose up` has failed.
-
-        If a hook or a service had a problem, that is given as the cause. Otherwise the cause is "`docker compose up`"
-        followed by `how`.
-        """
+    def failure_of_up(self, cause: str) -> Failure:
+        """Describe why the new version was not started: by the problem of a hook or a service, or else by `cause`."""
         troubles = (status for status in self._possible_causes() if status.activity is not _Activity.STOPPED)
         if statuses := [*self._starting.failed_hooks, *troubles]:
             return self._failure(statuses)
-        return Failure(cause=f"`docker compose up` {how}")
+        return Failure(cause=cause)
 
     def judge(self, observations: Sequence[Observation], now_s: float) -> Verdict | None:
         """Look at the project after all its containers were started. Return None if it is too early to tell."""
@@ -340,8 +336,8 @@ class Check:
 
     def _observe(self, observations: Sequence[Observation], now_s: float) -> list[_Status]:
         statuses = sorted(self._statuses(observations), key=lambda status: status.activity)
-        configs = (observation.state.config for observation in observations)
-        probes = (config.healthcheck for config in configs if service_name(config.labels) in self._expected.replicas)
+        states = (observation.state for observation in observations)
+        probes = (state.config.healthcheck for state in states if state.service in self._expected.replicas)
         health_ns = max((probe.start_period + probe.interval for probe in probes if probe is not None), default=0)
         has_job = any(status.activity is _Activity.JOB for status in statuses)
         self._deadline.advance(now_s, has_job=has_job, health_s=health_ns / SECOND_NS)
@@ -396,13 +392,13 @@ class Check:
         present: Counter[str] = Counter()
         for observation in observations:
             state = observation.state
-            service = service_name(state.config.labels)
+            service = state.service
             if is_hook(state.config.labels):
                 if state.alive:
                     yield _Status(service, _Activity.JOB, f"a hook of {service} is still running", state)
                 continue
             present[service] += 1
-            member = members.get(state.roles[0])
+            member = members.get(state.role)
             baseline = member.baseline if member else None
             if service not in expected.replicas or (baseline is Baseline.STOPPED and service not in expected.started):
                 continue

@@ -7,8 +7,10 @@ registry has, is *set aside*: the project's record still leads to it.
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.upgrade import UpgradeState
+from engine.aggregates.values.container.compose import project_of
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.upgrade import TagMove, Version
@@ -66,7 +68,17 @@ def after_rollback(state: UpgradeState, views: Views) -> dict[str, ImageID]:
     former = {move.tag: move.old for move in reversed(moves)}
     former.update(running_tags(views.containers.of_scope(state.scope)))
     replaced = {image_id for member in state.rollback.former for image_id in member.images}
+    of_others = set(running_tags(_taken_down(views)))  # Their next `up` must not start an older version.
+    former = {tag: old for tag, old in former.items() if (tag, tagged_id(tag, views.images)) not in of_others}
     return to_put_back(former, replaced.union(move.new for move in moves), views)
+
+
+def _taken_down(views: Views) -> Iterable[ContainerState]:
+    """Return the last containers of the Compose projects that have none now, as far as undo remembers them."""
+    records = (record.removed for record in views.kept.listed() if record.removed.container)
+    states = (CONTAINER.evolve(CONTAINER.initial(removed.key), removed.container) for removed in records)
+    down = (state for state in states if project_of(state.config.labels) and not views.containers.of_scope(state.scope))
+    return {state.role: state for state in sorted(down, key=lambda state: state.created_at)}.values()
 
 
 def still_aside(moves: Iterable[TagMove], images: Images) -> tuple[TagMove, ...]:
@@ -91,7 +103,7 @@ def exposed_after_rollback(state: UpgradeState, images: Images) -> set[str]:
     reconfigured = {
         member.service for member in rollback.former if (member.service, member.config_hash) not in restored
     }
-    newest = {version.service: version for version in rollback.held_versions}
+    newest = {version.service: version for version in rollback.held_versions if state.is_of_compose}
     return {name for name, version in newest.items() if name in reconfigured or has_its_tags(version, images)}
 
 
@@ -102,7 +114,8 @@ def exposed_elsewhere(project: str, moves: Iterable[TagMove], views: Views) -> d
     """
     moved = {(move.tag, move.new) for move in moves}
     exposed: dict[str, set[str]] = {}
-    for state in (state for state in views.upgrades if state.project != project and state.held_versions):
+    holding = (state for state in views.upgrades if state.held_versions and state.is_of_compose)
+    for state in (state for state in holding if state.project != project):
         running = set(running_tags(views.containers.of_scope(state.scope)))
         unwanted = {(tag, image_id) for tag, image_id in moved - running if tag in dict(running)}
         for version in state.held_versions:

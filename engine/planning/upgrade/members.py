@@ -11,8 +11,6 @@ from engine.aggregates.upgrade import ROLLBACK_ACTOR, UPGRADE_ACTOR
 from engine.aggregates.values.container.compose import (
     CONFIG_HASH_LABEL,
     is_hook,
-    owning_project,
-    service_name,
 )
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.network.endpoints import NetworkAttachment
@@ -85,7 +83,7 @@ def is_starting(observation: Observation, steady_since_ns: int, too_old_ns: int,
 def hooks_of(project: str, views: Views) -> list[ContainerState]:
     """Return the containers that Compose has created for a project's `pre_start` hooks."""
     hooks = (state for state in views.containers if is_hook(state.config.labels))
-    return [state for state in hooks if owning_project(state.config.labels) == project]
+    return [state for state in hooks if state.project == project]
 
 
 def is_stopped_by_client(state: ContainerState) -> bool:
@@ -116,7 +114,7 @@ def troubles_of(containers: Iterable[ContainerState], steady_since_ns: int) -> I
         baseline = baseline_of(state, steady_since_ns)
         is_crashing = baseline is Baseline.CRASHING and state.track_record.failing_since > 0  # Not for exits with 0.
         if is_crashing or baseline in (Baseline.FAILED, Baseline.UNHEALTHY):
-            yield service_name(state.config.labels), baseline
+            yield state.service, baseline
 
 
 def member_of(observation: Observation, steady_since_ns: int, views: Views) -> Member:
@@ -125,7 +123,7 @@ def member_of(observation: Observation, steady_since_ns: int, views: Views) -> M
     return Member(
         container_id=state.container_id,
         name=state.name,
-        role=state.roles[0],
+        role=state.role,
         config_hash=(state.config.labels or {}).get(CONFIG_HASH_LABEL, ""),
         images=(state.image_id, *(point.image_id for point in state.mounts if point.image_id)),
         networks=tuple(_with_network_id(attachment, views) for attachment in state.networks),

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from engine.aggregates.upgrade import Upgrade, UpgradeState
+from engine.aggregates.values.container.compose import LONE_PREFIX
 from engine.aggregates.values.upgrade import Baseline, ExitCode, Failure, Member, Omission, Outcome
 from engine.lib import shell
 from engine.lib.clock import SECOND_NS
@@ -59,8 +60,10 @@ def listed(names: Iterable[str]) -> str:
     return abridged(sorted(set(names)), NAMES_MAX)
 
 
-def command_of(*, is_online: bool) -> Template:
+def command_of(project: str, *, is_online: bool) -> Template:
     """Return the command for a piece of advice. Without `--online`, a failure would take customers' writes back."""
+    if project.startswith(LONE_PREFIX):
+        return t"docker upgrade --container {project.removeprefix(LONE_PREFIX)}"
     return t"docker upgrade --online" if is_online else t"docker upgrade"
 
 
@@ -161,7 +164,7 @@ def dry_run(
     Webhooks send it (`is_news`) only if `new_digests` has a digest that the previous dry run did not report.
     """
     result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
-    advice = [shell.message(t"Run `{command_of(is_online=is_online)}`.")] if changes else []
+    advice = [shell.message(t"Run `{command_of(state.project, is_online=is_online)}`.")] if changes else []
     outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
     details = (*outcome.details, "This was a dry run. Nothing was pulled, built or changed.")
     is_news = not set(state.dry_run_outcome.reasons).issuperset(new_digests)
@@ -293,7 +296,7 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         outcome = _outcome(project, [result, *data], list(_about_lost_writes(state)), facts.omissions, breakage)
         return replace(outcome, details=tuple(map(_line, details)), reasons=(*outcome.reasons, HELD))
 
-    command = command_of(is_online=upgrade.is_online)
+    command = command_of(project, is_online=upgrade.is_online)
     verb = "was interrupted" if failure.is_interruption else "has failed"
     result = f"The upgrade of {project} {verb}, and the old version works again"
     advice = []
@@ -310,7 +313,7 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         advice.append("If it only needs more time, repeat the command with `--retry --timeout 1h`.")
     elif failure.is_timeout:
         risk = "; a second failure then takes that hour's writes back" if upgrade.saved_data else ""
-        advice.append(f"If it only needs more time, run `docker upgrade --retry --timeout 1h`{risk}.")
+        advice.append(shell.message(t"If it only needs more time, run `{command} --retry --timeout 1h`{risk}."))
     elif failure.is_interruption and rollback.held_versions:
         advice.append(shell.message(t"That was the second time in a row. Run `{command} --retry`."))
     elif not rollback.held_versions:
@@ -328,6 +331,7 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         exit_code=max(outcome.exit_code, ExitCode.ROLLED_BACK),
         details=(*outcome.details, *map(_line, details)),
         warning=_line(f"{result}: {failure.cause}"),
+        is_urgent=True,
         reasons=(*outcome.reasons, HELD),
         container_id=next(iter(failure.container_ids), ""),
     )

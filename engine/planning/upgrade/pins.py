@@ -15,7 +15,7 @@ from engine.lib.gocompat import regexp
 from engine.planning.project.services import WantedService
 
 LISTING_INTERVAL_NS = 7 * 86_400 * SECOND_NS
-_TAG_LENGTH_MAX = 128
+TAG_LENGTH_MAX = 128
 _YEAR_DIGITS = 4
 _VERSION = regexp.compile(r"([\w.-]*?)(\d+(?:\.\d+){2,})([\w.-]*)")
 _NUMBER = regexp.compile(r"\d+")
@@ -39,7 +39,7 @@ class _Version(NamedTuple):
 
     def follows(self, pinned: _Version) -> bool:
         """Return whether this is a later version in the same scheme, apart from the numbers in its suffix."""
-        if (self.prefix, len(self.digits)) != (pinned.prefix, len(pinned.digits)) or self.numbers <= pinned.numbers:
+        if (self.prefix, len(self.digits)) != (pinned.prefix, len(pinned.digits)) or self.rank <= pinned.rank:
             return False
         # Repositories have dates among their versions, such as 2021.12.16 and 20.04.1 beside 4.6.7.
         is_padded = any(len(number) > 1 and number.startswith("0") for number in self.digits)
@@ -50,7 +50,7 @@ class _Version(NamedTuple):
 
 
 def _version(tag: str) -> _Version | None:
-    match = _VERSION.fullmatch(tag) if len(tag) <= _TAG_LENGTH_MAX else None
+    match = _VERSION.fullmatch(tag) if len(tag) <= TAG_LENGTH_MAX else None
     return _Version(tag, match[1], match[2].split("."), match[3]) if match else None
 
 
@@ -69,7 +69,7 @@ def pinned_services(services: Mapping[str, WantedService]) -> list[str]:
 def newer_tags(tag: str, tags: Iterable[str]) -> tuple[str, ...]:
     """Return the highest later tag with the same first number, and the highest of all, as far as they exist.
 
-    The suffix must be the same. If no later tag has it, its numbers may differ, as in `1.2.3-r45`.
+    The suffix must be the same. If no later tag has it, its numbers may differ: `1.2.3-r46` follows `1.2.3-r45`.
     """
     pinned = _version(tag)
     if pinned is None:
@@ -82,10 +82,11 @@ def newer_tags(tag: str, tags: Iterable[str]) -> tuple[str, ...]:
 
 
 def about_newer_tags(listings: Mapping[str, NewerTags]) -> list[str]:
-    """Return a sentence for each image name that has newer tags."""
-    return [
-        f"{found.service} is pinned to {parse(image).tag}; {' and '.join(found.tags)} "
-        + ("exist." if len(found.tags) > 1 else "exists.")
-        for image, found in listings.items()
-        if found.tags
-    ]
+    """Return a sentence for each image name that has newer tags, or whose tags are not known."""
+    sentences = []
+    for image, found in listings.items():
+        facts = [f"{' and '.join(found.tags)} {'exist' if found.tags[1:] else 'exists'}"] if found.tags else []
+        facts += ["the registry's list of its tags could not be read completely"] if found.is_unread else []
+        if facts:
+            sentences.append(f"{found.service} is pinned to {parse(image).tag}; {'; '.join(facts)}.")
+    return sentences

@@ -21,7 +21,6 @@ from engine.aggregates.values.container.compose import (
     depends_on,
     is_one_off,
     owning_project,
-    service_name,
 )
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import ImageID, short
@@ -51,13 +50,14 @@ from engine.planning.upgrade.messages import (
 from engine.planning.upgrade.parts import parts_of, with_dependents
 from engine.planning.upgrade.switches import Switch, danger_of, switches_of
 from engine.planning.upgrade.tags import NoDigest, digests_of
-from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages, local_image_ids
+from engine.planning.upgrade.wanted import UpgradeRequest, WantedImages
 from engine.projections.views import Views
 
 OVERDUE_AGES = 3
 """A part that has waited for this many times the minimum age is a warning."""
 _VERSION_LENGTH_MAX = 40
 _PRUNED = "its container was removed"
+_NEW_VOLUME = "new volume"
 _UNWELL = (Baseline.UNHEALTHY, Baseline.CRASHING)
 
 
@@ -69,6 +69,7 @@ class Facts(NamedTuple):
         image_volumes: The paths that each service's new image declares as volumes; absent if it is not pulled yet.
         steady_since_ns: A timestamp. A container counts as crashing if its restart policy has restarted it since.
         replaced: The sources of which running containers have former ones. Empty for `--all`.
+        outdated_files: For each service that has got a former content of a config or a secret, the path of that.
     """
 
     inventory: Inventory
@@ -76,6 +77,7 @@ class Facts(NamedTuple):
     image_volumes: Mapping[str, Collection[str]]
     steady_since_ns: int
     replaced: Sequence[ReplacedSource] = ()
+    outdated_files: Mapping[str, str] = {}
 
 
 class UpgradePlan:
@@ -92,15 +94,15 @@ class UpgradePlan:
             that `up` needs. Services that a user has stopped, and those that depend on them, are neither here nor in
             `left_out`.
         orphans: The containers to remove, because their services are no longer in the file.
-        replaces_network: Compose creates a network anew. All `services` then get new containers, because version 5
-            connects the present ones again without their aliases.
+        recreates_all: All `services` get new containers. That is also so if Compose creates a network anew, because
+            version 5 connects the present ones again without their aliases, and for a new volume, which 2.26 misses.
         changes: What changes, by service. If it is empty, the run stops and starts nothing.
     """
 
     def __init__(self, state: UpgradeState, request: UpgradeRequest, facts: Facts, views: Views) -> None:
         self._state = state
         self._request = request
-        self._command = command_of(is_online=request.online)
+        self._command = command_of(state.project, is_online=request.online)
         self._facts = facts
         self._views = views
         self._covered = list(map(data_of, facts.inventory.trees(Method.SNAPSHOT)))
@@ -108,13 +110,13 @@ class UpgradePlan:
         self.containers = views.containers.of_scope(state.scope)
         self._deployed: dict[str, list[ContainerState]] = {}
         for container in self.containers:
-            self._deployed.setdefault(service_name(container.config.labels), []).append(container)
+            self._deployed.setdefault(container.service, []).append(container)
         self.images = WantedImages(state, request, views)
         self._own_changes = {name: change for name in wanted if (change := self._change_of(name))}
 
         needs = {name: service.depends_on for name, service in wanted.items()}
-        parts = parts_of(needs, {name: self._mounted_by([name]) for name in wanted}, self._covered)
-        parts = [part for part in parts if not request.only or not set(part).isdisjoint(request.only)]
+        self._parts = parts_of(needs, {name: self._mounted_by([name]) for name in wanted}, self._covered)
+        parts = [part for part in self._parts if not request.only or not set(part).isdisjoint(request.only)]
         self.selected = {name for part in parts for name in part}
         stopped = {name for name in wanted if any(map(is_stopped_by_client, self._deployed.get(name, ())))}
         staying = with_dependents(stopped, needs)
@@ -133,14 +135,15 @@ class UpgradePlan:
             elif not self._own_changes.keys().isdisjoint(part):
                 self.services.update(part)
         if unpulled:
-            self.omissions.append(_about_pulls(waiting_for_pull, unpulled))
+            self.omissions.append(_about_pulls({*unpulled, *(waiting_for_pull & self._own_changes.keys())}, unpulled))
             self.left_out |= waiting_for_pull
         if request.online and self.left_out and self.services:  # The parts of one commit belong together.
             text = f"Not updated either: {listed(self.services)}, because they belong to the same release"
             self.omissions.append(refusal(WAITING, text, ""))
             self.left_out, self.services = self.left_out | self.services, set()
         updated = (container for name in self.services for container in self._deployed.get(name, ()))
-        self.replaces_network = any(map(self._changed_network, updated))
+        has_new_volume = any(self._own_changes.get(name) == _NEW_VOLUME for name in self.services)
+        self.recreates_all = request.force_recreate or has_new_volume or any(map(self._changed_network, updated))
         if request.online:
             self.services = self._needed_online()
 
@@ -161,8 +164,6 @@ class UpgradePlan:
         containers = self._deployed.get(name, [])
         if self._is_pruned_job(name):
             return self._change_of_pruned_job(name)
-        if not containers and self._request.is_repeated:  # It was in the recorded model, so it was removed or pruned.
-            return ""
         if not containers or not wanted.replicas:
             return "removed" if containers else "new" if wanted.replicas else ""
         image_id = self.images.id_of(wanted.image)
@@ -174,16 +175,16 @@ class UpgradePlan:
                 return _from_to(*labels) or _from_to(*tags) or "new image"
             if sorted(point.image_id for point in container.mounts if point.image_id) != mounted_ids:
                 return "new mounted image"
-        return self._change_of_settings(name)
+        return self._change_of_settings(name) or ("recreated" if self._request.force_recreate else "")
 
     def _change_of_pruned_job(self, name: str) -> str:
-        """No container shows what such a job has run, so it runs again, unless the model is known to be the same."""
+        """No container shows what such a job has run, so it runs again."""
         image = self._wanted[name].image
         if any(version.settings for version in self._held_versions_of(name)):
             return "new version"
         if tagged_id(image, self._views.images) not in ("", self.images.id_of(image)):
             return "new image"
-        return "" if self._request.is_repeated else _PRUNED
+        return _PRUNED
 
     def _change_of_settings(self, name: str) -> str:
         """Like `_change_of`, for a service that has containers, and without regard to their images."""
@@ -194,25 +195,8 @@ class UpgradePlan:
             if self._changed_network(container):
                 return "new network"
         if any(switch.new for switch in self._switches(name)):  # Compose's hash lacks the names of volumes.
-            return "new volume"
+            return _NEW_VOLUME
         return "" if len(containers) == wanted.replicas else f"{len(containers)} to {wanted.replicas} replicas"
-
-    def with_other_settings(self) -> list[str]:
-        """Return the services whose containers differ from the file in more than their images."""
-        return sorted(filter(self._change_of_settings, self._wanted.keys() & self._deployed.keys()))
-
-    def with_other_local_images(self, recorded_ids: Collection[str]) -> list[str]:
-        """Return the services for which no registry is asked, and whose tags name images that were not deployed.
-
-        `recorded_ids` are those of the last `docker upgrade`. They count for a service without a container.
-        """
-        running = set[str]().union(*self.images.deployed.values())
-        return sorted(
-            name
-            for name, wanted in self._wanted.items()
-            if wanted.replicas
-            and not local_image_ids(wanted, self._views) <= self.images.deployed.get(name, {*recorded_ids, *running})
-        )
 
     def _is_pruned_job(self, name: str) -> bool:
         """Return whether a service has no container, although a present one has waited for it to complete."""
@@ -222,9 +206,7 @@ class UpgradePlan:
     def _changes(self) -> dict[str, str]:
         own = {name: change for name, change in self._own_changes.items() if name in self.services}
         replaced = with_dependents(own, {name: self._wanted[name].shares_with for name in self.services})
-        return {
-            name: own.get(name, "recreated") for name in sorted(self.services if self.replaces_network else replaced)
-        }
+        return {name: own.get(name, "recreated") for name in sorted(self.services if self.recreates_all else replaced)}
 
     def _needed_online(self) -> set[str]:
         """Return the changed services, those that the file restarts with them, and the dependencies of both.
@@ -261,7 +243,7 @@ class UpgradePlan:
         return [
             data_of(entry)
             for entry in self._facts.inventory
-            if any(mount.service in services and (mount.is_writable or not writable) for mount in entry.mounts)
+            if any(mount.owner in services and (mount.is_writable or not writable) for mount in entry.mounts)
         ]
 
     def versions(self) -> tuple[Version, ...]:
@@ -309,6 +291,18 @@ class UpgradePlan:
         pins = () if name in self.left_out else self.images.pins(name).values()
         return [image for image in pins if name in self._own_changes or not self._views.images.lookup(image)]
 
+    def restarted(self) -> list[ContainerState]:
+        """Return the running containers outside `services` that are stopped for the snapshot, and started after it.
+
+        A rollback restores all data, so a writer that was only paused would lose what it has in memory, as Redis does.
+        """
+        if self._request.online:
+            return []
+        running = [state for state in self.containers if not is_stopped(state) and state not in self.orphans]
+        writers = {s.service for s in running if any(writes_to(s, data, self._views) for data in self._covered)}
+        names = writers.union(*(part for part in self._parts if not writers.isdisjoint(part))) - self.services
+        return [state for state in running if state.service in names]
+
     def replicas(self) -> dict[str, int]:
         """Return the services that are checked, each with the number of containers that it is to have."""
         present = {name: len(self._deployed.get(name, ())) for name in self._wanted}
@@ -344,11 +338,10 @@ class UpgradePlan:
 
     def _about_replaced(self) -> Iterator[Omission]:
         """Yield each file or folder of the release that a container does not get, because it keeps running."""
-        for service, path in sorted(self._request.outdated_files.items()):
+        for service, path in sorted(self._facts.outdated_files.items()):
             if service in self.selected and service not in self.changes:
                 text = f"Not updated: {service}, because Compose does not notice the new content of {path}"
-                command = shell.command(t"docker compose up -d --no-deps --force-recreate {service:operand}")
-                advice = f"Run `{command}` with the project's options. No rollback takes that back."
+                advice = shell.message(t"Run `{self._command} --force-recreate {service:operand}`.")
                 yield refusal(f"outdated {service}", text, advice)
         for source, service, container in self._facts.replaced:
             if service in self.selected and service not in self.changes:
@@ -361,8 +354,6 @@ class UpgradePlan:
 
         Compose 2.26 creates such networks, and later versions leave them as they are.
         """
-        if self._request.is_repeated:  # The timer deploys no settings.
-            return
         outdated: dict[str, list[str]] = {}
         for service in self.selected:
             for network in (found for state in self._deployed.get(service, ()) for found in self._own_networks(state)):
@@ -388,7 +379,7 @@ class UpgradePlan:
 
     def _omissions_of(self, part: Sequence[str]) -> Iterator[Omission]:
         """Yield each reason for which a part cannot be updated."""
-        subject = f"Not updated: {listed(part)}, because"
+        subject = f"Not updated: {listed(self._own_changes.keys() & set(part) or part)}, because"
         for name in part:
             yield from self._about_images(name, subject)
         if self._own_changes.keys().isdisjoint(part):
@@ -419,7 +410,7 @@ class UpgradePlan:
             if waiting := {name: self._own_changes[name] for name in part if name in self._own_changes.keys() - held}:
                 text = f"{described(waiting)} waits for {listed(held)}"
                 yield self._by_choice(WAITING, text, f"Pin {listed(held)} to the version that runs.")
-            if exposed := list(filter(self._is_exposed, held)):
+            if self._state.is_of_compose and (exposed := list(filter(self._is_exposed, held))):
                 yield about_exposed(exposed)
         else:
             yield from self._about_set_aside(part, subject)
@@ -490,10 +481,11 @@ class UpgradePlan:
         stopped = self._own_changes.keys() & set(part) if self._request.online else part
         owners = {container.container_id: name for name in stopped for container in self._deployed.get(name, ())}
         for guest in self._views.containers:
-            name = owners.get(self._views.containers.network_owner(guest))
+            used = (self._views.containers.network_owner(guest), *(link.container_id for link in guest.links))
+            name = next(filter(None, map(owners.get, used)), "")
             project = owning_project(guest.config.labels)
             # A stopped service could never start again, because it names its owner by id.
-            if name and (guest.alive or project) and project != self._state.project:
+            if name and (guest.alive or project) and guest.project != self._state.project:
                 text = f"{subject} {guest.name} uses the network of {name}, and is not in this project"
                 again = "with `docker compose up -d --force-recreate` in its project" if project else "by hand"
                 advice = shell.message(t"Run `{self._command} --retry`, and then create {guest.name} anew, {again}.")
@@ -576,17 +568,18 @@ class UpgradePlan:
                 text = f"{name} needs the image {missing[0]}, which is not here and was not pulled"
                 yield refusal(f"image {name}", text, "Pull or build that image.")
         paused_by_snapshots = {container_id for snapshot in self._views.snapshots for container_id in snapshot.paused}
+        restarted = self.restarted()
         for container in self.containers:
-            name = service_name(container.config.labels)
+            name = container.service
             is_paused = container.status is Status.PAUSED and container.container_id not in paused_by_snapshots
-            if name in self.services and is_paused:
+            if is_paused and (name in self.services or container in restarted):
                 yield refusal(
                     f"paused {name}",
                     f"{container.name} is paused",
                     shell.message(t"Run `docker unpause {container.name}`."),
                 )
             is_staying = name not in self.services and container not in self.orphans
-            if self.replaces_network and is_staying and (network := self._changed_network(container)):
+            if self.recreates_all and is_staying and (network := self._changed_network(container)):
                 text = f"the network {network} would be created anew, but {name} uses it and is not updated"
                 yield refusal(
                     f"network {network}", text, "Take that change back until all its services can be updated."
@@ -614,13 +607,13 @@ class UpgradePlan:
 
     def notes(self) -> Iterator[str]:
         """Yield remarks about what the upgrade ignores, such as services that are not in the Compose file."""
+        yield from unmatched_labels(self._facts.inventory, self._wanted)
+        if self._request.is_from_recipes:
+            return
         if unknown := [name for name in self.selected if self._wanted[name].replicas and not self._wanted[name].hash]:
             yield f"Only the images of {listed(unknown)} were compared, because Compose computes the settings at `up`."
-        if pruned := list(filter(self._is_pruned_job, self.selected - self._own_changes.keys())):
-            yield f"Not compared, because no container shows what they ran: the jobs {listed(pruned)}."
         if others := self._deployed.keys() - self._wanted.keys() - self.changes.keys():
             yield f"Not in the Compose file or its active profiles, and so left as they are: {listed(others)}."
-        yield from unmatched_labels(self._facts.inventory, self._wanted)
 
 
 def _from_to(old: str, new: str) -> str:

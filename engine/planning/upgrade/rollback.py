@@ -11,7 +11,6 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.upgrade import Rollback, Upgrade, UpgradeState
-from engine.aggregates.values.container.compose import owning_project, service_name
 from engine.aggregates.values.container.signals import SIGKILL, parse_signal
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.upgrade import Baseline, Failure, Member
@@ -101,7 +100,7 @@ def killed_writers(upgrade: Upgrade, stopped: Iterable[ContainerState], views: V
         return state.container_id in was_up and state.exit_code == 128 + SIGKILL and not is_meant
 
     killed = (state for state in stopped if was_killed(state) and any(writes_to(state, data, views) for data in saved))
-    return tuple(sorted({service_name(state.config.labels) for state in killed}))
+    return tuple(sorted({state.service for state in killed}))
 
 
 def other_writers(state: UpgradeState, views: Views) -> list[str]:
@@ -115,7 +114,7 @@ def other_writers(state: UpgradeState, views: Views) -> list[str]:
     return [
         container.name
         for container in views.containers
-        if owning_project(container.config.labels) != state.project
+        if container.project != state.project
         and (container.alive or (upgrade is not None and container.track_record.last_exit_at > upgrade.snapshot_at))
         and any(writes_to(container, data, views) for data in restored)
     ]
@@ -132,7 +131,7 @@ def other_readers(state: UpgradeState, views: Views) -> list[str]:
         container.name
         for container in views.containers
         if container.alive
-        and owning_project(container.config.labels) != state.project
+        and container.project != state.project
         and any(
             is_within(source, data) and source.name != data.name
             for source in sources_of(container, views)

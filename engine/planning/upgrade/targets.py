@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from engine.aggregates.decider import Command
 from engine.aggregates.kept import KeptState, ObjectKey, ObjectKind
 from engine.aggregates.upgrade import DropUpgrade, ForgetProject, Upgrade, UpgradeState
-from engine.aggregates.values.container.compose import PROJECT_LABEL, owning_project
+from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.upgrade import Member
 from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.config.daemon import DaemonConfig
@@ -112,7 +112,7 @@ def objects_in_progress(state: UpgradeState, views: Views) -> set[ObjectKey]:
     versions = state.open.versions if state.open else ()
     objects.update((ObjectKind.IMAGE, image_id) for version in versions for image_id in version.images.values())
     for container in views.containers:
-        if owning_project(container.config.labels) == state.project:
+        if container.project == state.project:
             objects.add((ObjectKind.CONTAINER, container.container_id))
     networks = (network for network in views.networks if network.settings.labels.get(PROJECT_LABEL) == state.project)
     objects.update((ObjectKind.NETWORK, network.network_id) for network in networks)

@@ -7,7 +7,6 @@ import msgspec
 
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.upgrade import UpgradeState
-from engine.aggregates.values.container.compose import service_name
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.upgrade import Invocation
@@ -62,7 +61,6 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         inactive: The services of inactive profiles.
         files: The absolute paths of the Compose files that the user has named.
         projects_in_folder: For a project without containers, the others that were deployed from its folder.
-        outdated_files: For each service that runs with a former content of a config or a secret, the path of that.
         lock: The id of the client's lock on the project; "" if it has none, and so sends no heartbeats.
         only: Update only these services and the others in their parts (parts.py); empty for all services.
         failed_pulls: The error for each service with an image that could not be pulled.
@@ -73,9 +71,9 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         timeout: How long the new version may take to pass the check; 0 for the default.
         min_age: For how long a tag must have had its digest; 0 to hold nothing back.
         answers: The answers of the registries, by the names of images in the file.
-        invocation: How the client runs Compose; None if the run is not to be recorded.
-        model_hash: A hash of the project as Compose prints it. It depends on secrets, and so must not be recorded.
-        is_repeated: `docker upgrade --all` repeats the project's recorded run, and may deploy only new images.
+        invocation: How the client runs Compose, or None.
+        is_from_recipes: The services describe the present containers, and the engine replaces those itself.
+        is_repeated: `docker upgrade --all` has sent the request.
     """
 
     services: dict[str, WantedService] = {}
@@ -84,7 +82,6 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     inactive: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     projects_in_folder: tuple[str, ...] = ()
-    outdated_files: dict[str, str] = {}
     lock: str = ""
     only: tuple[str, ...] = ()
     failed_pulls: dict[str, Annotated[str, msgspec.Meta(min_length=1)]] = {}
@@ -92,6 +89,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     built: dict[str, ImageID] = {}
     retry: bool = False
     remove_orphans: bool = False
+    force_recreate: bool = False
     no_rollback: bool = False
     online: bool = False
     dry_run: bool = False
@@ -99,7 +97,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     min_age: _Duration = 0
     answers: dict[str, Answer] = {}
     invocation: Invocation | None = None
-    model_hash: str = ""
+    is_from_recipes: bool = False
     is_repeated: bool = False
 
 
@@ -119,7 +117,7 @@ class WantedImages:
         self._images = views.images
         self.deployed: dict[str, set[str]] = {}
         for container in views.containers.of_scope(state.scope):
-            self.deployed.setdefault(service_name(container.config.labels), set()).update(images_of(container))
+            self.deployed.setdefault(container.service, set()).update(images_of(container))
         running = digests_of(map(ImageID, set[str]().union(*self.deployed.values())), views.images)
         self.running_digests = running.keys()
         held = {digest: image_id for version in state.held_versions for digest, image_id in version.digests.items()}
@@ -189,12 +187,6 @@ class WantedImages:
     def pulled(self, service: str) -> set[str]:
         """Return the ids of the images that were pulled for a service, and that it does not run yet."""
         return {self.id_of(name) for name in self.pins(service) if not self.runs(service, name)}
-
-
-def local_image_ids(service: WantedService, views: Views) -> set[ImageID]:
-    """Return the present images that a service runs or mounts, and that are never pulled for it."""
-    names = {service.image, *service.mounted_images}.difference(service.refreshed, service.required)
-    return {ImageID(image_id) for name in names if (image_id := tagged_id(name, views.images))}
 
 
 def _is_in_registry(name: str) -> bool:

@@ -40,8 +40,10 @@ class RegistryQueries:
         stated = await self._registry.manifest_digest(reference, credentials)
         return stated if _DIGEST.fullmatch(stated) else (await self.manifest(reference, credentials)).descriptor.digest
 
-    async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
-        return await self._registry.tags(reference, credentials)
+    def tag_pages(
+        self, reference: Reference, credentials: Credentials | None, after: str
+    ) -> AsyncGenerator[tuple[str, ...]]:
+        return self._registry.tag_pages(reference, credentials, after)
 
     async def config(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bytes:
         """Return the verified configuration of a remote image; b"" if there is none."""

@@ -1,5 +1,6 @@
-"""`docker upgrade --all` repeats each person's command, and brings only new images."""
+"""`docker upgrade --all` gives what runs the newer images of its tags, from what the engine remembers."""
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from tests.support.upgrade.shared_host import ALICE, SharedHost, shared_host
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 PASSWORD = "s3cret-$$-word"
+AWAITED = {"condition": "service_completed_successfully"}
 
 
 @pytest.fixture
@@ -17,160 +19,258 @@ def host(tmp_path: Path) -> Iterator[SharedHost]:
         yield host
 
 
-@pytest.mark.parametrize("is_current", [True, False], ids=["current Compose", "Compose of Debian"])
-def test_a_project_is_updated_as_its_user_with_its_options_and_logins(tmp_path: Path, is_current: bool) -> None:
-    with shared_host(tmp_path, is_current=is_current, users={"alice": "open sesame"}) as host:
+def up(host: SharedHost, project: str, **services: dict) -> None:
+    host.write(f"{project}/compose.yaml", {"services": services, "volumes": {"data": {}}})
+    host.run(project, "compose", "up", "-d")
+
+
+def with_data(host: SharedHost, **settings: object) -> dict:
+    return host.service(volumes=["data:/data"], **settings)
+
+
+def uncovered(output: str) -> dict[str, str]:
+    rows = (line.partition("   ") for line in output.partition("NOT COVERED")[2].splitlines()[1:])
+    return {name: rest.strip() for name, _, rest in rows}
+
+
+def test_a_project_is_updated_with_its_creators_logins_and_without_its_files(tmp_path: Path) -> None:
+    with shared_host(tmp_path, "--upgrade-observation=1", users={"alice": "open sesame"}) as host:
         host.run("", "login", "-u", "alice", "-p", "open sesame", host.registry.address, uid=ALICE)
-        host.write("alice/photos/first", "photo")
-        optional = {"debug": {"condition": "service_started", "required": False}}
-        app = host.service(volumes=["~/photos:/photos:ro"], env_file="app.env", depends_on=optional)
-        del app["network_mode"]
-        host.write("album/compose.yaml", {"services": {"app": app, "debug": host.service(profiles=["debug"])}})
-        host.write("album/app.env", "GREETING=grüß 🐳")
-        environment = {"PASSWORD": PASSWORD, "WHO": "${USER} ${PWD} ${TIMER_SECRET:-}"}
-        host.write("album/live.yaml", {"services": {"app": {"environment": environment}}})
-        options = ("-f", "compose.yaml", "-f", "live.yaml")
-        host.deploy("album", *options, uid=ALICE)
-        before = host.inspect("album")
+        app = with_data(host, environment={"PASSWORD": PASSWORD}, secrets=["key"])
+        secrets = {"key": {"environment": "KEY"}}
+        host.write("album/compose.yaml", {"services": {"app": app}, "volumes": {"data": {}}, "secrets": secrets})
+        host.run("album", "compose", "up", "-d", uid=ALICE, KEY="s3cret-key")
+        shutil.rmtree(host.root / "album")
         host.publish("2")
         assert "A run would update app" in host.night("--dry-run")
         assert "is too young" in host.night("--min-age", "3d")
-        host.night("--except", "album")
+        assert uncovered(host.night("--except", "album")) == {"album": "`--except` names it"}
         assert host.version("album") == "1"
 
-        host.night()
-        after = host.inspect("album")
-        assert host.version("album") == "2"
-        assert (after["Mounts"], set(after["Config"]["Env"])) == (before["Mounts"], set(before["Config"]["Env"]))
-        for label in ("config-hash", "project.config_files", "project.working_dir"):
-            key = f"com.docker.compose.{label}"
-            assert after["Config"]["Labels"][key] == before["Config"]["Labels"][key]
-        assert host.texts()[-1] == "`docker upgrade --all` has news.\nalbum was updated: app (1 to 2)."
+        for version in ("2", "3"):
+            host.publish(version)
+            host.night()
+            assert host.version("album") == version
+        seen = host.engine.out("exec", "album-app-1", "sh", "-c", "echo $PASSWORD; cat /run/secrets/key")
+        assert seen.split() == ["s3cret-$-word", "s3cret-key"]
+        assert host.texts()[-1] == "`docker upgrade --all` has news.\nalbum was updated: app (2 to 3)."
         assert "s3cret" not in host.engine.replay("log", "--json").stdout + host.engine.log.read_text()
 
-        starts, texts = host.starts(), host.texts()
-        host.run("album", "compose", *options, "up", "-d", uid=ALICE)
-        assert "album is up to date" in host.night()
-        assert (host.starts(), host.texts()) == (starts, texts)
-
         host.passwd.write_text(Path("/etc/passwd").read_text())
-        host.publish("3")
-        assert "its user is gone" in host.night()
-        assert host.starts() == starts
+        host.publish("4")
+        assert "the pull of app has failed" in uncovered(host.night(code=1))["album"]
+        texts = host.texts()
+        host.night(code=1)
+        assert (host.version("album"), host.texts()) == ("3", texts)
+        host.run("", "login", "-u", "alice", "-p", "open sesame", host.registry.address)
+        host.night()
+        assert host.version("album") == "4"
 
 
-def test_updates_go_on_after_down_a_prune_a_rollback_and_a_restart(host: SharedHost) -> None:
-    job = host.service(command="true", restart="no")
-    app = host.service(depends_on={"migrate": {"condition": "service_completed_successfully"}})
-    host.write("wiki/compose.yaml", {"services": {"app": app, "migrate": job, "seed": job}})
-    host.deploy("wiki")
-    host.run("wiki", "compose", "down")
-    host.engine.forget()
-    host.night()
-    host.run("wiki", "compose", "up", "-d")
+def test_updates_go_on_after_an_edit_a_prune_a_rollback_and_a_restart(host: SharedHost) -> None:
+    migrate, seed = (with_data(host, command=f"sh -c 'echo {n} >>/data/runs'", restart="no") for n in ("job", "seed"))
+    up(host, "wiki", app=with_data(host, depends_on={"migrate": AWAITED}), migrate=migrate, seed=seed)
     host.engine.cli("wait", "wiki-seed-1")
+    up(
+        host,
+        "wiki",
+        app=with_data(host, depends_on={"migrate": AWAITED}, environment=["A=edited"]),
+        migrate=migrate,
+        seed=seed,
+    )
+    host.engine.cli("wait", "wiki-seed-1")
+    host.engine.cli("exec", "wiki-app-1", "rm", "/data/runs")
+    host.publish("2")
+    host.night()
+    assert host.version("wiki") == "2"
+    assert host.engine.out("exec", "wiki-app-1", "sh", "-c", "echo $A $(cat /data/runs)") == "edited job"
+
     host.engine.cli("container", "prune", "-f")
+    assert sorted(host.engine.out("ps", "-a", "--format={{.Names}}").split()) == ["wiki-app-1", "wiki-migrate-1"]
     host.engine.restart()
     starts = host.starts()
     assert "wiki is up to date" in host.night()
     assert host.starts() == starts
-    host.publish("2")
-    host.night()
-    assert host.version("wiki") == "2"
-
     host.run("", "rollback", "--force", "wiki")
     assert "was rolled back before" in host.night()
     assert host.version("wiki") == "1"
-    host.run("wiki", "upgrade", "--timeout", "1h", code=1)
-    assert host.engine.json("/upgrades/wiki/record")["Record"]["Timeout"] == "1h0m0s"
     host.publish("3")
     host.night()
     assert (host.version("wiki"), host.warning()) == ("3", "")
 
+    host.engine.cli("rm", "wiki-migrate-1")
+    host.publish("4")
+    assert "its job migrate is gone" in uncovered(host.night())["wiki"]
+    assert (host.version("wiki"), host.warning()) == ("3", "`docker upgrade --all` skips wiki")
+
 
 def test_a_failure_is_sent_at_once_and_the_rest_in_one_summary(host: SharedHost) -> None:
-    for project in ("bad", "good", "halted", "shop", "unknown"):
-        settings = {} if project == "bad" else {"command": "sleep 1000"}
-        host.write(f"{project}/compose.yaml", {"services": {"app": host.service(restart="no", **settings)}})
-        host.run(project, "compose", "up", "-d")
-    for project in ("bad", "good"):
-        host.run(project, "upgrade")
-    host.run("shop", "upgrade", "--online")
-    host.run("unknown", "upgrade", "--dry-run")
-    host.run("unknown", "upgrade", "app")
-    host.run("halted", "compose", "stop")
-    host.engine.cli("run", "-d", "--name", "loner", "--network", "none", host.image)
-    host.publish("2", "exit 1")
+    up(host, "bad", app=with_data(host, restart="on-failure:1"))
+    up(host, "good", app=with_data(host, command="sleep 1000"))
+    host.engine.cli("exec", "bad-app-1", "sh", "-c", "echo 100 >/data/rows")
+    host.publish("2", "echo damaged >/data/rows; exit 1")
     host.night(code=3)
-    assert [host.version(project) for project in ("bad", "good", "shop", "unknown")] == ["1", "2", "1", "1"]
+    assert [host.version(project) for project in ("bad", "good")] == ["1", "2"]
+    assert host.engine.out("exec", "bad-app-1", "cat", "/data/rows") == "100"
     failure, exposure, summary = host.texts()
     assert failure.startswith("The upgrade of bad has failed")
     for text in (exposure, host.run("", "why", "bad")):  # The update of good has moved the tag that bad has too.
         assert "`docker compose up` would deploy" in text
-    for news in ("good was updated", "halted is not covered", "shop is not covered", "loner is not covered"):
-        assert news in summary
-    assert host.warning() == "`docker upgrade --all` skips unknown"
+    assert "good was updated" in summary
     host.night()
     assert host.texts() == [failure, exposure, summary]
 
-    command = summary.partition("As its owner, run `")[2].partition("`")[0]
-    assert command.startswith(f"cd {host.root}/unknown && docker upgrade ")
-    host.run("unknown", *command.split()[4:])
-    host.engine.wait_for(lambda: not host.warning())
+
+def test_a_rollback_keeps_what_an_unchanged_service_had_only_in_memory(host: SharedHost) -> None:
+    host.publish("1", tag="cache")
+    script = "keys=$(cat /data/keys); trap 'keys=50' USR1; trap 'echo $keys >/data/keys; exit' TERM; "
+    script += "while :; do sleep 1d & wait; done"
+    command = ["sh", "-c", script.replace("$", "$$")]
+    cache = with_data(host, image=f"{host.image}:cache", command=command, stop_signal="SIGTERM")
+    up(host, "shop", app=host.service(restart="on-failure:1"), cache=cache)
+    host.run("shop", "upgrade")
+    host.engine.cli("kill", "--signal=USR1", "shop-cache-1")
+    host.publish("2", "exit 1")
+    assert "went back too: cache" in host.night(code=3)
+    assert host.engine.out("exec", "shop-cache-1", "cat", "/data/keys") == "50"
 
 
-def test_changed_settings_wait_for_a_person(host: SharedHost) -> None:
-    host.write("wiki/compose.yaml", {"services": {"app": host.service(environment={"PORT": "${PORT}"})}})
-    host.deploy("wiki", PORT="80")
-    host.publish("2")
-    starts = host.starts()
-    assert f"first put them into {host.root}/wiki/.env" in host.night()
-    assert (host.starts(), host.warning()) == (starts, "`docker upgrade --all` skips wiki")
-    host.night("--except", "wiki", "--dry-run")
-    assert host.warning()
-    host.night("--except", "wiki")
-    host.engine.wait_for(lambda: not host.warning())
+def test_an_inline_config_is_compared_with_what_the_container_was_given(host: SharedHost) -> None:
+    def write(content: str) -> None:
+        configs = {"motd": {"content": content}}
+        host.write("wiki/compose.yaml", {"services": {"app": host.service(configs=["motd"])}, "configs": configs})
 
-    host.write("wiki/.env", "PORT=80")
-    host.run("wiki", "compose", "up", "-d", PORT="81")
-    assert "the containers of app have other settings" in host.night()
-    assert host.version("wiki") == "1"
+    write("first")
     host.run("wiki", "compose", "up", "-d")
+    host.engine.cli("exec", "wiki-app-1", "sh", "-c", "echo changed by the program >/motd")
+    assert "is up to date" in host.run("wiki", "upgrade")
+    write("second")
+    advice = host.run("wiki", "upgrade", code=1).partition("To do:")[2].split("`")[1]
+    host.run("wiki", *advice.split()[1:])
+    assert host.engine.out("exec", "wiki-app-1", "cat", "/motd") == "second"
+
+
+def test_one_table_says_what_is_not_covered_and_a_night_sends_only_its_changes(host: SharedHost) -> None:
+    up(host, "dev", app=with_data(host, restart="no"))
+    up(host, "empty", app=host.service())
+    up(host, "halted", app=with_data(host))
+    host.run("halted", "compose", "stop")
+    up(host, "hooked", app=with_data(host, post_start=[{"command": "true"}]))
+    host.run("hooked", "upgrade")
+    up(host, "shop", app=with_data(host))
+    host.run("shop", "upgrade", "--online")
+    host.engine.cli("tag", host.image, "own")
+    off = {"com.centurylinklabs.watchtower.enable": "false"}
+    up(host, "mixed", app=with_data(host), off=host.service(labels=off), own=host.service(image="own"))
+    up(host, "large", app=with_data(host))
+    host.write("blob", "x" * (1 << 20))
+    host.engine.cli("stop", "large-app-1")
+    host.engine.cli("cp", str(host.root / "blob"), "large-app-1:/")
+    host.engine.cli("start", "large-app-1")
+    for name, *options in (("loner",), ("pod", "--label=io.kubernetes.pod.uid=1")):
+        host.engine.cli("run", "-d", "--name", name, "--network=none", *options, host.image)
+    host.publish("2")
+    reasons = {
+        "dev": "it has no restart policy",
+        "empty": "it has no data that a snapshot would cover",
+        "halted": "it is stopped",
+        "hooked": "it has a hook",
+        "large": "the files that were copied into it are too large",
+        "loner": "it is in no Compose project",
+        "mixed/off": "it has the label `com.centurylinklabs.watchtower.enable=false`",
+        "mixed/own": "its image was not pulled as own",
+        "pod": "it is a task of an orchestrator",
+        "shop": "its last upgrade used `--online`",
+    }
+    table = uncovered(host.night("--dry-run"))
+    assert {name: row[: len(reasons[name])] for name, row in table.items()} == reasons
+    ids = set(host.starts())
     host.night()
-    assert host.version("wiki") == "2"
+    assert host.version("mixed") == "2"
+    assert set(host.starts()) - ids == {host.inspect("mixed")["Id"]}
+    texts = host.texts()
+    assert all(f"{name} is not covered, because {reason}" in texts[-1] for name, reason in reasons.items())
+    host.night()
+    assert host.texts() == texts
+
+    host.run("", *table["empty"].rpartition("Run `docker ")[2].partition("`")[0].split())
+    host.run("dev", "upgrade")
+    host.publish("3")
+    assert uncovered(host.night()).keys() == reasons.keys() - {"dev", "empty"}
+    assert (host.version("empty"), host.version("dev")) == ("3", "3")
     assert "cannot take --build" in host.night("--build", code=1)
 
 
-@pytest.mark.parametrize("options", [(), ("-f", "compose.yaml")])
-def test_the_advice_keeps_an_override_that_was_added_later(host: SharedHost, options: tuple[str, ...]) -> None:
-    def follow_advice() -> None:
-        command = host.night().partition("`cd ")[2].partition("`")[0]
-        host.run("wiki", *command.split()[3:])
+def test_a_container_from_docker_run_is_a_project_of_one(host: SharedHost) -> None:
+    engine = host.engine
 
-    host.write("wiki/compose.yaml", {"services": {"app": host.service()}})
-    host.run("wiki", "compose", "up", "-d")
-    if options:
-        host.run("wiki", "upgrade", *options)
-    else:
-        follow_advice()
-    host.write("wiki/compose.override.yaml", {"services": {"app": {"environment": ["AUTH=on"]}}})
-    host.run("wiki", "compose", "up", "-d")
-    follow_advice()
-    assert "AUTH=on" in host.inspect("wiki")["Config"]["Env"] and "wiki is up to date" in host.night()
+    def seen() -> list[str]:
+        version = engine.json("/containers/wiki/json")["Config"]["Labels"]["org.opencontainers.image.version"]
+        return [version, *engine.out("exec", "wiki", "cat", "/data/rows", "/anonymous/rows").split()]
 
-    (host.root / "wiki").rename(host.root / "moved")
-    assert "If it was moved" in host.night() and host.warning()
+    up(host, "wiki", app=with_data(host, command="sleep 1000"))
+    engine.cli("run", "-d", "--name=wiki", "--stop-signal=KILL", "-v", "rows:/data", "-v", "/anonymous", host.image)
+    engine.cli("exec", "wiki", "sh", "-c", "echo 100 | tee /data/rows /anonymous/rows")
+    engine.cli("network", "create", "later")
+    engine.cli("network", "connect", "--alias=pages", "later", "wiki")
+    engine.cli("update", "--memory=64m", "--memory-swap=64m", "wiki")
+    host.publish("2")
+    assert "container:wiki was updated: wiki (1 to 2)" in host.run("", "upgrade", "--container", "wiki")
+    successor = engine.json("/containers/wiki/json")
+    assert (seen(), host.version("wiki")) == (["2", "100", "100"], "1")
+    assert successor["HostConfig"]["Memory"] == 64 << 20
+    assert successor["NetworkSettings"]["Networks"]["later"]["Aliases"] == ["pages"]
+
+    host.publish("3", "echo damaged | tee /data/rows /anonymous/rows; exit 1")
+    advice = host.night(code=3).partition("More: ")[2].partition("\n")[0]
+    assert seen() == ["2", "100", "100"]
+    assert "The upgrade of container:wiki has failed" in host.run("", *advice.split()[1:])
+    host.run("", "rollback", "--force", "container:wiki")
+    assert (seen(), host.version("wiki")) == (["1", "100", "100"], "3")
 
 
-def test_a_running_service_of_another_profile_is_named_once(host: SharedHost) -> None:
-    host.write("wiki/compose.yaml", {"services": {"app": host.service(), "search": host.service(profiles=["more"])}})
-    host.deploy("wiki")
-    host.run("wiki", "compose", "--profile", "more", "up", "-d")
-    for _ in range(2):
-        assert "In wiki, search is not covered" in host.night()
-    assert len(host.texts()) == 1
-    host.run("wiki", "upgrade", "--profile", "more")
-    assert "not covered" not in host.night()
+def test_a_file_that_was_copied_into_a_mount_is_not_copied_again(host: SharedHost) -> None:
+    up(host, "wiki", app=with_data(host))
+    host.engine.cli("exec", "wiki-app-1", "ln", "-s", "/data", "/link")
+    host.engine.cli("stop", "wiki-app-1")
+    for path, content in (("/data/rows", "old"), ("/link/linked", "old"), ("/etc/app", "first"), ("/etc/app", "last")):
+        host.write("file", content)
+        host.engine.cli("cp", str(host.root / "file"), f"wiki-app-1:{path}")
+    host.engine.cli("start", "wiki-app-1")
+    host.engine.cli("exec", "wiki-app-1", "sh", "-c", "echo new | tee /data/rows /data/linked /etc/app")
+    host.publish("2")
+    host.night()
+    assert host.version("wiki") == "2"
+    seen = host.engine.out("exec", "wiki-app-1", "sh", "-c", "cat /data/rows /data/linked /etc/app; test ! -e /link")
+    assert seen.split() == ["new", "new", "last"]
+
+
+def test_a_moved_volume_of_the_image_needs_a_person(host: SharedHost) -> None:
+    host.publish("1", Volumes={"/data": {}})
+    up(host, "wiki", app=host.service())
+    host.publish("2", Volumes={"/config": {}})
+    assert "app would start with an empty /data" in uncovered(host.night(code=1))["wiki"]
+    assert host.version("wiki") == "1"
+
+
+def test_the_timer_does_not_follow_a_link_that_is_made_while_it_stops_a_service(host: SharedHost) -> None:
+    host.write("outside/file", "")
+    job = host.service(command="touch /cache/written", restart="no", volumes=["./data/cache:/cache"])
+    script = f"trap 'rm -r /data/cache; ln -s {host.root}/outside /data/cache; exit' TERM; sleep 1d & wait"
+    app = host.service(command=["sh", "-c", script], stop_signal="SIGTERM", volumes=["./data:/data"])
+    up(host, "wiki", app=app | {"depends_on": {"job": AWAITED}}, job=job)
+    host.publish("2")
+    assert "could have made it" in host.night(code=3)
+    assert not (host.root / "outside/written").exists()
+
+
+def test_a_compose_file_that_a_container_has_written_is_never_read(host: SharedHost) -> None:
+    up(host, "wiki", app=host.service(volumes=["data:/data", ".:/mnt"], labels={"ishmael.snapshot": "-/mnt"}))
+    override = '{"services": {"app": {"privileged": true}}}'
+    host.engine.cli("exec", "-i", "wiki-app-1", "tee", "/mnt/compose.override.yaml", data=override)
+    host.publish("2")
+    host.night()
+    assert (host.version("wiki"), host.inspect("wiki")["HostConfig"]["Privileged"]) == ("2", False)
 
 
 def test_later_versions_of_a_pinned_tag_are_told_once_and_never_deployed(host: SharedHost, tmp_path: Path) -> None:
@@ -199,122 +299,6 @@ def test_a_service_is_left_out_while_another_project_uses_its_network(host: Shar
     host.run("vpn", "upgrade", "--retry")
     host.run("guest", "compose", "up", "-d", "--force-recreate")
     assert (host.version("vpn"), host.inspect("guest")["State"]["Running"]) == ("2", True)
-
-
-def test_an_image_that_was_only_built_waits_for_a_person(host: SharedHost) -> None:
-    host.write("wiki/Dockerfile", f"FROM {host.image}")
-    host.write("wiki/compose.yaml", {"services": {"app": host.service(image="own", build=".")}})
-    host.deploy("wiki")
-    assert "In wiki, app is not covered, because it has `build`" in host.night()
-    host.write("wiki/Dockerfile", f"FROM {host.image}\nLABEL org.opencontainers.image.version=draft")
-    host.run("wiki", "compose", "build")
-    assert "was built or loaded, but not deployed" in host.night()
-    assert (host.version("wiki"), host.warning()) == ("1", "`docker upgrade --all` skips wiki")
-    host.run("wiki", "upgrade")
-    assert "wiki is up to date" in host.night()
-    assert host.version("wiki") == "draft"
-
-
-def test_an_edited_file_that_no_container_has_read_waits_for_a_person(host: SharedHost) -> None:
-    host.write("wiki/app.conf", "works")
-    host.write("wiki/compose.yaml", {"services": {"app": host.service(volumes=["./app.conf:/app.conf:ro"])}})
-    host.deploy("wiki")
-    (host.root / "wiki/app.conf").unlink()
-    host.write("wiki/app.conf", "half edited")
-    host.publish("2")
-    assert "`docker restart wiki-app-1`" in host.night()
-    assert host.version("wiki") == "1"
-    host.run("", "restart", "wiki-app-1")
-    host.night()
-    assert (host.version("wiki"), host.warning()) == ("2", "")
-
-
-def test_a_project_that_now_runs_from_a_copy_of_its_folder_is_not_deployed_from_the_old_one(host: SharedHost) -> None:
-    model = {"services": {"app": host.service(secrets=["key"])}, "secrets": {"key": {"file": "key"}}}
-    for folder, key in (("wiki", "old"), ("disk/wiki", "new")):
-        host.write(f"{folder}/compose.yaml", model)
-        host.write(f"{folder}/key", key)
-    host.deploy("wiki")
-    host.run("wiki", "compose", "down")
-    host.run("disk/wiki", "compose", "up", "-d")
-    host.publish("2")
-    assert f"run `cd {host.root}/disk/wiki && docker upgrade " in host.night()
-    assert host.version("wiki") == "1"
-    host.run("disk/wiki", "upgrade")
-    host.publish("3")
-    host.night()
-    assert (host.version("wiki"), host.engine.out("exec", "wiki-app-1", "cat", "/run/secrets/key")) == ("3", "new")
-
-
-def test_a_file_that_a_person_has_dropped_does_not_stop_the_timer(host: SharedHost) -> None:
-    host.write("wiki/compose.yaml", {"services": {"app": host.service()}})
-    host.write("wiki/empty.yaml", {"services": {}})
-    host.deploy("wiki", "-f", "compose.yaml", "-f", "empty.yaml")
-    host.run("wiki", "upgrade", "-f", "compose.yaml")
-    host.publish("2")
-    host.night()
-    assert host.version("wiki") == "2"
-
-
-def test_a_moved_project_keeps_its_second_file_and_its_data(host: SharedHost) -> None:
-    host.write("wiki/data/rows", "100")
-    host.write("wiki/compose.yaml", {"services": {"app": host.service(volumes=["./data:/data"])}})
-    host.write("wiki/live.yaml", {"services": {"app": {"environment": ["AUTH=on"]}}})
-    host.deploy("wiki", "-f", "compose.yaml", "-f", "live.yaml")
-    (host.root / "wiki").rename(host.root / "moved")
-    assert "live.yaml, which this run does not read" in host.run("moved", "upgrade", "-p", "wiki", code=1)
-    host.run("", "restart", "wiki-app-1")  # That creates the former folder again, as a reboot would.
-    for command in host.night().partition("If it was moved, run `")[2].partition("`")[0].split(" && "):
-        host.run("moved", *command.split()[1:])
-    host.publish("2")
-    host.night()
-    assert host.version("wiki") == "2"
-    assert host.engine.out("exec", "wiki-app-1", "sh", "-c", "echo $AUTH $(cat /data/rows)") == "on 100"
-
-
-@pytest.mark.parametrize("is_created", [False, True], ids=["pruned", "only created"])
-def test_the_timer_does_not_follow_a_link_for_a_job_that_has_not_run(host: SharedHost, is_created: bool) -> None:
-    host.write("outside/file", "")
-    job = host.service(command="touch /cache/written", restart="no", volumes=["./data/cache:/cache"])
-    app = host.service(volumes=["./data:/data"], depends_on={"job": {"condition": "service_completed_successfully"}})
-    host.write("wiki/compose.yaml", {"services": {"app": app, "job": job}})
-    host.deploy("wiki")
-    host.engine.cli("container", "prune", "-f")
-    if is_created:
-        host.run("wiki", "compose", "create", "job")
-    host.engine.cli("exec", "wiki-app-1", "sh", "-c", f"rm -r /data/cache; ln -s {host.root}/outside /data/cache")
-    host.publish("2")
-    assert "could have made the link" in host.night()
-    assert not (host.root / "outside/written").exists()
-
-
-def test_a_pruned_job_does_not_follow_a_link_that_is_made_while_the_timer_stops_a_service(host: SharedHost) -> None:
-    host.write("outside/file", "")
-    job = host.service(command="touch /cache/written", restart="no", volumes=["./data/cache:/cache"])
-    script = f"trap 'rm -r /data/cache; ln -s {host.root}/outside /data/cache; exit' TERM; sleep 1d & wait"
-    app = host.service(command=["sh", "-c", script], stop_signal="SIGTERM", volumes=["./data:/data"])
-    app["depends_on"] = {"job": {"condition": "service_completed_successfully"}}
-    host.write("wiki/compose.yaml", {"services": {"app": app, "job": job}})
-    host.deploy("wiki")
-    host.engine.cli("container", "prune", "-f")
-    host.publish("2")
-    assert "could have made it" in host.night(code=3)
-    assert not (host.root / "outside/written").exists()
-
-
-def test_a_pruned_job_does_not_get_an_image_that_was_only_built(host: SharedHost) -> None:
-    host.write("wiki/Dockerfile", f"FROM {host.image}")
-    job = host.service(image="own", build=".", command="true", restart="no")
-    app = host.service(depends_on={"job": {"condition": "service_completed_successfully"}})
-    host.write("wiki/compose.yaml", {"services": {"app": app, "job": job}})
-    host.deploy("wiki")
-    host.engine.cli("container", "prune", "-f")
-    assert "wiki is up to date" in host.night()
-    host.write("wiki/Dockerfile", f"FROM {host.image}\nLABEL draft=1")
-    host.run("wiki", "compose", "build")
-    host.publish("2")
-    assert "a new image of job was built or loaded" in host.night()
-    assert host.version("wiki") == "1"
 
 
 def test_a_stopped_service_with_an_update_does_not_keep_the_project_from_the_timer(host: SharedHost) -> None:
@@ -357,17 +341,3 @@ def test_an_edit_does_not_release_an_image_that_was_rolled_back(host: SharedHost
     host.publish("3")
     host.night()
     assert host.version("wiki") == "3"
-
-
-def test_the_timer_restarts_no_service_on_a_file_that_was_edited_in_place(host: SharedHost) -> None:
-    host.write("proxy/settings", "good")
-    host.write("proxy/compose.yaml", {"services": {"app": host.service(volumes=["./settings:/settings:ro"])}})
-    host.deploy("proxy")
-    host.write("proxy/settings", "half finished")
-    assert "proxy is up to date" in host.night()
-    host.publish("2")
-    starts = host.starts()
-    assert "proxy/settings was edited after app has started" in host.night()
-    assert host.starts() == starts and "skips proxy" in host.warning()
-    host.run("proxy", "upgrade")
-    assert host.version("proxy") == "2" and not host.warning()

@@ -37,8 +37,7 @@ def test_a_good_release_is_kept_and_a_bad_one_is_rolled_back(tmp_path: Path) -> 
             first = engine.json("/containers/wiki-wiki-1/json")["Id"]
             assert "No container of the Compose project wiki has failed." in engine.out("why", "wiki")
             assert "no object named" in engine.replay("show", "wiki").stderr
-            assert "no `docker upgrade` of it is recorded" in run_timer()
-            engine.cli("upgrade", "-f", f"{folder}/compose.yaml")
+            assert "wiki is up to date" in run_timer()
             publish(registry, "1.1", GOOD)
             assert "A run would update wiki" in run_timer("--dry-run")
             assert "is too young" in run_timer("--min-age 3d")

@@ -79,7 +79,7 @@ def test_a_run_that_changes_nothing_does_not_hand_the_project_to_the_timer(host:
     host.run("shop", *DEPLOY)
     host.run("shop", "upgrade")
     host.publish("2")
-    assert "shop is not covered" in host.night()
+    assert "its last upgrade used `--online`" in host.night()
     host.run("shop", "upgrade")
     assert "shop is up to date" in host.night()
 

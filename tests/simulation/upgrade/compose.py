@@ -154,7 +154,7 @@ class Compose:
                 if instruction["Step"] == "stop":
                     await self.stop(*reversed([name for name in file if name in instruction["Services"]]), token=token)
                 else:
-                    await self.up(file, instruction["Services"], token=token)
+                    await self.up(file, instruction["Services"], token=token, force=instruction["ForceRecreate"])
                 code = 0
             except ComposeError, EngineGoneError:
                 code = 1
@@ -182,11 +182,11 @@ class Compose:
             await self._remove(row["Id"], "")
         await self._ask(f"DELETE /networks/{NETWORK}", "")
 
-    async def up(self, file: File, only: Collection[str] = (), *, token: str = "") -> None:
+    async def up(self, file: File, only: Collection[str] = (), *, token: str = "", force: bool = False) -> None:
         """Run `up --detach --no-deps`: first create all containers, then start them in order."""
         services = {name: service for name, service in file.items() if not only or name in only}
         self._by_hash |= {service.hash: service for service in file.values()}
-        replaced = set(services) if await self._ensure_network(token) else set()
+        replaced = set(services) if await self._ensure_network(token) or force else set()
         for name, service in services.items():
             if await self._converge(name, service, token, force=not replaced.isdisjoint((name, service.network_of))):
                 replaced.add(name)
@@ -304,14 +304,19 @@ def _body(name: str, service: Service, labels: Mapping[str, str]) -> dict[str, A
     }
 
 
-def _wanted(service: Service) -> dict[str, object]:
+def _mounts(service: Service) -> dict[str, object]:
     mounts = (mount.split(":") for mount in service.mounts)
+    return {path: {"Source": source, "IsWritable": not mode} for source, path, *mode in mounts}
+
+
+def _wanted(service: Service) -> dict[str, object]:
     return {
         "Hash": service.hash,
         "Image": service.image,
         "Replicas": service.replicas,
         "HookImages": [service.hook.image] if service.hook else [],
-        "Mounts": {path: {"Source": source, "IsWritable": not mode} for source, path, *mode in mounts},
+        "Mounts": _mounts(service),
+        "HelperMounts": list(_mounts(service.hook).items()) if service.hook else [],
         "Networks": ["default"],
         "DependsOn": dict(service.depends_on),
         "SharesWith": [service.network_of] if service.network_of else [],

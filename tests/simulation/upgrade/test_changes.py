@@ -16,11 +16,18 @@ OF_IMAGE = {"app": Service(image="app"), "wiki": Service()}
 
 
 async def started_by(shop: Shop, file: File, exit_code: int = 0, **options: Any) -> tuple[str, str]:
-    """Upgrade, and return the containers that have started since, and the output."""
-    began_at = shop.world.clock.now_ns()
+    """Upgrade, and return the containers that have started since, and the output.
+
+    A container that has only been stopped for the snapshot, outside the parts that change, is left out.
+    """
+    began_at, history = shop.world.clock.now_ns(), await shop.history()
+    started: list[str] = []
+    shop.on_request = lambda request: started.append(request.split("/")[2]) if request.endswith("/start") else None
     result = await shop.upgrade(file, **options)
     assert result.exit_code == exit_code, result.output
     names = [name for name in await shop.ps() if shop.world.state(name).started_at >= began_at]
+    if await shop.history() != history:
+        names = [name for name in names if shop.world.state(name).container_id in started]
     return " ".join(name.removeprefix("shop-").removesuffix("-1") for name in names), result.output
 
 
@@ -35,10 +42,28 @@ async def started_by(shop: Shop, file: File, exit_code: int = 0, **options: Any)
         (SHOP | {"search": Service(mounts=("pages:/pages:ro",))}, "search wiki", "search (new)"),
     ],
 )
-def test_only_the_parts_with_a_change_are_stopped(tell: Any, file: File, started: str, said: str) -> None:
+def test_only_the_parts_with_a_change_are_given_to_compose(tell: Any, file: File, started: str, said: str) -> None:
     async def story(shop: Shop) -> None:
         names, output = await started_by(shop, file)
         assert names == started and said in output
+
+    tell(story)
+
+
+def test_a_forced_run_gives_the_services_of_a_part_new_containers(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        before = await shop.ps()
+        result = await shop.upgrade(SHOP, ForceRecreate=True, Only=["wiki"])
+        assert result.exit_code == 0 and "wiki (recreated)" in result.output
+        assert [name for name, row in (await shop.ps()).items() if row != before[name]] == ["shop-wiki-1"]
+
+    tell(story)
+
+
+def test_a_service_without_an_update_is_not_named_as_not_updated(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        _, output = await started_by(shop, changed(SHOP, "db", mounts=()), 1)
+        assert "Not updated: db, because" in output
 
     tell(story)
 
@@ -162,13 +187,14 @@ def test_a_service_is_left_out_if_one_of_an_inactive_profile_uses_its_network(te
     tell(story, active | {"torrent": Service(network_of="vpn", depends_on={"vpn": STARTED})})
 
 
-def test_a_job_whose_container_was_pruned_runs_once_more(tell: Any) -> None:
+def test_a_job_whose_container_was_removed_runs_once_more(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.world.ask("POST", "/containers/prune", status=200)
+        await shop.world.ask("DELETE", "/containers/shop-migrate-1", status=204)
         assert "migrate" in (await started_by(shop, SHOP))[0]
         names, output = await started_by(shop, SHOP)
         assert names == "" and "is up to date" in output
-        await shop.world.ask("POST", "/containers/prune", status=200)
+        await shop.world.ask("DELETE", "/containers/shop-migrate-1", status=204)
         assert (await started_by(shop, GOOD))[0] == "app db migrate"
         assert (await shop.roll_back()).exit_code == 0
         assert "was updated: app" in (await shop.upgrade(changed(GOOD, "app"))).message

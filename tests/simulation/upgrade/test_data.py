@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 import trio
 
+from engine.aggregates.catalog import UPGRADE
 from tests.simulation.machine import Behaviour
 from tests.simulation.upgrade.compose import Service, changed
-from tests.simulation.upgrade.shop import BAD, CRASH, DAMAGED, FOLDER, GOOD, ORDERS, SHOP, VOLUME, Shop, shop_file
+from tests.simulation.upgrade.shop import BAD, CRASH, DAMAGED, FOLDER, GOOD, JOB, ORDERS, SHOP, VOLUME, Shop, shop_file
 
 LABEL = "ishmael.snapshot"
 
@@ -42,35 +43,32 @@ def test_the_data_is_what_the_project_can_write(tell: Any, app: Service, other: 
     tell(story, file)
 
 
-def test_the_data_of_a_service_that_was_only_paused_goes_back_too(tell: Any) -> None:
+def test_the_data_of_a_service_that_does_not_change_goes_back_too(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         async with shop.upgrading(BAD, "checking") as result:
-            assert shop.state("wiki").run == 1
             shop.data["pages"] = DAMAGED
         assert (result.exit_code, shop.data["pages"], shop.state("wiki").alive) == (3, ORDERS, True)
         assert "went back too: wiki" in result.message
+        assert shop.world.lives.engine.store.log.state(UPGRADE, "shop").outcome.is_urgent
 
     tell(story)
 
 
-def test_the_other_writers_are_paused_for_the_snapshot(tell: Any) -> None:
+@pytest.mark.parametrize(("is_online", "status", "run"), [(False, "exited", 2), (True, "paused", 1)])
+def test_the_other_writers_are_stopped_for_the_snapshot(tell: Any, *, is_online: bool, status: str, run: int) -> None:
+    file = SHOP | {"proxy": Service()}
+
     async def story(shop: Shop) -> None:
         copying = shop.world.hold("copy changes")
-        async with shop.upgrading(GOOD, "stopping") as result:
+        async with shop.upgrading(changed(file, "app"), "stopping", Online=is_online) as result:
             await trio.sleep(2)
             ps = await shop.ps()
-            assert (ps["shop-wiki-1"][1], ps["shop-db-1"][1]) == ("paused", "exited")
+            assert (ps["shop-wiki-1"][1], ps["shop-proxy-1"][1]) == (status, "running")
             copying.set()
-        assert (result.exit_code, (await shop.ps())["shop-wiki-1"][1], shop.state("wiki").run) == (0, "running", 1)
+        assert (result.exit_code, (await shop.ps())["shop-wiki-1"][1]) == (0, "running")
+        assert (shop.state("wiki").run, shop.state("proxy").run) == (run, 1)
 
-    tell(story)
-
-
-def test_an_engine_that_cannot_pause_stops_the_other_writers(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        assert ((await shop.upgrade(GOOD)).exit_code, shop.state("wiki").alive, shop.state("wiki").run) == (0, True, 2)
-
-    tell(story, cgroup_driver="none")
+    tell(story, file)
 
 
 def test_the_first_copy_is_made_while_the_services_run(tell: Any) -> None:
@@ -93,6 +91,30 @@ def test_data_that_did_not_exist_is_empty_after_a_rollback(tell: Any, source: st
         result = await shop.upgrade(SHOP | {"new": Service(mounts=(f"{source}:/a",), writes=DAMAGED, behaviour=CRASH)})
         assert (result.exit_code, shop.data[source]) == (3, 0)
         assert DAMAGED in await shop.snapshots()
+
+    tell(story)
+
+
+def test_a_volume_that_only_a_hook_writes_goes_back(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        hook = Service(mounts=("schema:/schema",), writes=DAMAGED, behaviour=JOB)
+        shop.data["schema"] = ORDERS
+        result = await shop.upgrade(changed(reader, "app", hook=hook, behaviour=CRASH))
+        assert (result.exit_code, shop.data["schema"]) == (3, ORDERS)
+
+    reader = {"app": Service(mounts=("schema:/schema:ro",))}
+    tell(story, reader)
+
+
+def test_no_container_starts_on_data_that_the_upgrade_does_not_know(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.world.ask("POST", "/volumes/create", {"Name": "unknown"}, status=201)
+        shop.data["unknown"] = ORDERS
+        await trio.sleep(1)
+        file = changed(SHOP, "app", host={"Binds": [f"{VOLUME}:/data", "unknown:/unknown"]})
+        result = await shop.upgrade(file)
+        assert (result.exit_code, shop.running()) == (3, (1, ORDERS))
+        assert "would write to unknown, which the snapshot does not know" in result.message
 
     tell(story)
 

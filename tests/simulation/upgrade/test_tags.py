@@ -36,6 +36,20 @@ def test_a_rollback_puts_the_tag_back_and_a_retry_finds_the_image(tell: Any) -> 
     tell(story, {})
 
 
+def test_a_rollback_leaves_the_tag_for_a_project_that_is_down_and_has_run_the_new_image(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        _, new = await install(shop)
+        assert (await shop.upgrade(FILE)).exit_code == 0
+        labels = {"com.docker.compose.project": "blog", "com.docker.compose.service": "app"}
+        await shop.world.ask("POST", "/containers/create?name=blog", {"Image": "app", "Labels": labels}, status=201)
+        await shop.world.ask("POST", "/containers/blog/start", status=204)
+        await shop.world.ask("DELETE", "/containers/blog?force=1", status=204)
+        assert EXPOSED in (await shop.roll_back()).message
+        assert await shop.tagged("app") == new
+
+    tell(story, {})
+
+
 @pytest.mark.parametrize("reason", ["another container", "the file"])
 def test_each_message_says_if_compose_would_still_deploy_the_version(tell: Any, reason: str) -> None:
     async def story(shop: Shop) -> None:

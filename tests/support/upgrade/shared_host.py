@@ -39,9 +39,10 @@ class SharedHost:
         engine.root.chmod(0o755)
         os.chown(self.engine.socket, ALICE, -1)
 
-    def publish(self, version: str, command: str = SERVE, tag: str = "latest") -> None:
+    def publish(self, version: str, command: str = SERVE, tag: str = "latest", **config: Any) -> None:
         labels = {"org.opencontainers.image.version": version}
-        self.registry.push("app", tag, image_of(busybox_layer(), Cmd=["sh", "-c", command], Labels=labels))
+        config = {"Cmd": ["sh", "-c", command], "Labels": labels, **config}
+        self.registry.push("app", tag, image_of(busybox_layer(), **config))
 
     def service(self, **settings: Any) -> dict[str, Any]:
         usual = {"image": self.image, "stop_signal": "SIGKILL", "restart": "unless-stopped", "network_mode": "none"}
@@ -53,7 +54,7 @@ class SharedHost:
         file.write_text(content if isinstance(content, str) else json.dumps(content))
 
     def deploy(self, project: str, *options: str, uid: int = 0, **variables: str) -> None:
-        """Start a project, and run the `docker upgrade` that the timer is to repeat."""
+        """Start a project, and run the `docker upgrade` after which the timer takes it in any case."""
         self.run(project, "compose", *options, "up", "-d", uid=uid, **variables)
         self.run(project, "upgrade", *options, uid=uid, **variables)
 

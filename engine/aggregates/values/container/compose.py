@@ -20,6 +20,8 @@ HOOK_LABEL = COMPOSE + "hook"
 ONE_OFF_LABEL = COMPOSE + "oneoff"
 ROLE_LABELS = (CONFIG_HASH_LABEL, ONE_OFF_LABEL, HOOK_LABEL)
 """Without one of these, a container belongs to no project, whatever its other labels say."""
+IMAGE_LABEL = COMPOSE + "image"
+LONE_PREFIX = "container:"
 DEPENDS_ON_MAX = 256
 RECREATE = "`docker compose up -d --force-recreate`"
 """The command to advise. A plain `up` may replace nothing, and after `down` or `rm` anonymous volumes start empty."""
@@ -69,6 +71,16 @@ def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
     """
     project = project_of(labels)
     return f"project/{project}" if project else f"container/{name}"
+
+
+def lone_project(container_name: str) -> str:
+    """Return the name under which a container outside any project is upgraded. No Compose project has a colon."""
+    return LONE_PREFIX + container_name
+
+
+def project_scope(project: str) -> str:
+    """Return the `scope_of` the containers of a Compose project, or of a `lone_project`."""
+    return f"container/{project.removeprefix(LONE_PREFIX)}" if project.startswith(LONE_PREFIX) else f"project/{project}"
 
 
 def owning_project(labels: Mapping[str, str] | None) -> str:

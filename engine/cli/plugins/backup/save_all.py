@@ -147,7 +147,7 @@ def _find_files(client: Client, project: str) -> ProjectFiles | None:
 def _of_last_upgrade(client: Client, project: str) -> list[Deployment]:
     """Return the files of a project's recorded `docker upgrade`. Its containers do not know if its folder has moved."""
     record = client.json("GET", f"/upgrades/{quote(project, safe='')}/record")["Record"]
-    if record is None or record["Uid"] is None:
+    if record is None or record["Uid"] is None or record["Invocation"] is None:
         return []
     invocation = record["Invocation"]
     files = invocation["ComposeFiles"]
@@ -171,7 +171,8 @@ def _without_new_data(
     services = {}
     for name, service in files.services.items():
         mounts = {path: mount for path, mount in service["Mounts"].items() if mount["Source"] in own_volumes}
-        services[name] = {**service, "Mounts": mounts}
+        helpers = [(path, mount) for path, mount in service["HelperMounts"] if mount["Source"] in own_volumes]
+        services[name] = {**service, "Mounts": mounts, "HelperMounts": helpers}
     return replace(
         files,
         env_files=sorted({*known.env_files, *further}),

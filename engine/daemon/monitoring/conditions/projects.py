@@ -102,7 +102,7 @@ def failing_containers(store: StateStore, observer: ProjectObserver) -> Iterator
         record = state.track_record
         if not record.is_failing(now_ns) or is_stopped(state) or not has_policy(state.host.restart_policy):
             continue
-        is_being_judged = project_of(state.config.labels) in store.views.upgrades.locked
+        is_being_judged = state.project in store.views.upgrades.locked
         if (record.relieved_at or now_ns) - record.failing_since >= patience_ns and not is_being_judged:
             yield Condition(
                 kind="failing",

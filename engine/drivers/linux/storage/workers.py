@@ -7,10 +7,12 @@ import contextlib
 import os
 from collections.abc import AsyncIterator, Callable
 from types import NoneType
+from typing import cast
 
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values.container.recipe import CopiedFile
 from engine.drivers.linux.sandbox.launcher import Call, Launcher, OnProgress, Task, Worker
 from engine.drivers.linux.sandbox.policy import FILE_CALLS, TREE_CALLS, Capability, Policy
 from engine.drivers.linux.sandbox.protocol import SCRATCH
@@ -101,7 +103,7 @@ EXPORT_ROOT = _task(
 EXTRACT_ARCHIVE = _task(
     "container_files:extract",
     f.ExtractFields[Mounted, OpenFile],
-    NoneType,
+    cast("type[list[CopiedFile] | None]", list[CopiedFile] | None),
     WRITE_TREES,
     *_CODECS,
     enter=ENTER_CONTAINER,

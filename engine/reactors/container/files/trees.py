@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.recipe import CopiedFile
 from engine.aggregates.values.container.security import has_own_range
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import Files, FilesMount, FilesRoot, FolderReader
@@ -45,10 +46,16 @@ class ContainerTrees:
         *,
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
-    ) -> None:
+        keeps_files: bool = False,
+    ) -> list[CopiedFile] | None:
         """Unpack a tar archive into the directory `path` of a container. `root` must come from `mounted`."""
-        await self._files.extract(
-            root, path, archive, no_overwrite_dir_non_dir=no_overwrite_dir_non_dir, copy_uid_gid=copy_uid_gid
+        return await self._files.extract(
+            root,
+            path,
+            archive,
+            no_overwrite_dir_non_dir=no_overwrite_dir_non_dir,
+            copy_uid_gid=copy_uid_gid,
+            keeps_files=keeps_files,
         )
 
     async def require_disks(self) -> None:

@@ -66,6 +66,13 @@ def test_stored_upgrades_hold_a_version_back_and_can_be_rolled_back(host: Host) 
     check_wiki(host, "wiki:1", ["first", "second"])
 
 
+def test_a_stored_project_gets_what_the_timer_needs_from_the_advice(host: Host) -> None:
+    row = host.run("docker upgrade --all --dry-run").partition("Docker or an earlier version has created it")[2]
+    host.run(row.split("`")[1])
+    check_wiki(host, "wiki:2", ALL_ROWS)
+    assert "an earlier version" not in host.run("docker upgrade --all --dry-run")
+
+
 def test_a_stored_removal_can_be_undone_and_a_stored_swarm_runs_a_task(host: Host) -> None:
     engine = host.engine
     host.run("docker undo drafts; docker undo draft")

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 import trio
 
 from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.container.recipe import ENTRY_BYTES, FILES_BYTES_MAX, CopiedFile
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.interfaces.storage import FilesMount, FilesRoot, PathStat
 from engine.drivers.linux.host.user_paths import TIMEOUT_S, container_deadline, container_does_not_answer
@@ -70,15 +71,21 @@ class LinuxFiles:
         *,
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
-    ) -> None:
+        keeps_files: bool = False,
+    ) -> list[CopiedFile] | None:
         async with self._fields(root, path, writable=True) as fields:
             call = EXTRACT_ARCHIVE(
-                **fields, keep_directories=no_overwrite_dir_non_dir, copy_uid_gid=copy_uid_gid, user=root.user
+                **fields,
+                keep_directories=no_overwrite_dir_non_dir,
+                copy_uid_gid=copy_uid_gid,
+                user=root.user,
+                kept_bytes=FILES_BYTES_MAX if keeps_files else 0,
+                entry_bytes=ENTRY_BYTES,
             )
             async with self._start(root, call, stdin=PIPE) as worker:
                 with _deadline(root):
                     await worker.ready()
-                await _upload(worker, archive, TIMEOUT_S if root.pid or root.running else math.inf)
+                return await _upload(worker, archive, TIMEOUT_S if root.pid or root.running else math.inf)
 
     async def _stream(self, task: Task[..., None], root: FilesRoot, path: str) -> AsyncGenerator[bytes]:
         async with self._locked(root), self._fields(root, path, writable=False) as fields:
@@ -179,7 +186,7 @@ def _deadline(root: FilesRoot) -> contextlib.AbstractContextManager[None]:
     return container_deadline("copy") if root.pid or root.running else contextlib.nullcontext()
 
 
-async def _upload(worker: Worker[None], archive: AsyncIterator[bytes], timeout_s: float) -> None:
+async def _upload[T](worker: Worker[T], archive: AsyncIterator[bytes], timeout_s: float) -> T:
     """Feed a worker, and wait for its result. The time in which the client sends nothing does not count.
 
     Raises:
@@ -207,11 +214,12 @@ async def _upload(worker: Worker[None], archive: AsyncIterator[bytes], timeout_s
         with patience:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(feed)
-                await worker.outcome(on_progress)
+                result = await worker.outcome(on_progress)
     except BaseExceptionGroup as group:
         raise most_relevant_error(group) from None
     if patience.cancelled_caught:
         raise container_does_not_answer("copy")
+    return result
 
 
 async def _next_chunk(root: FilesRoot, worker: Worker[None]) -> bytes:

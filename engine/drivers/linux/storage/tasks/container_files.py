@@ -20,6 +20,7 @@ from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import TreeWriter, UnprivilegedWriter
 from engine.drivers.linux.storage.tasks.container_root import mapped_owner
+from engine.drivers.linux.storage.tasks.copied_files import CopiedFiles
 from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields, FileStat
 from engine.drivers.linux.storage.tasks.users import read_file, resolve_user
 from engine.drivers.linux.storage.tree.packets import go_mode
@@ -66,8 +67,11 @@ def export(fields: FilesFields[str, int]) -> None:
     writer.finish()
 
 
-def extract(fields: ExtractFields[str, int]) -> None:
-    """Report ready, then unpack the tar on stdin into the path. Progress counts uncompressed bytes."""
+def extract(fields: ExtractFields[str, int]) -> list[dict[str, object]] | None:
+    """Report ready, then unpack the tar on stdin into the path. Progress counts uncompressed bytes.
+
+    Return the result of `CopiedFiles.read`.
+    """
     path = _absolute(fields["path"])
     target = _resolved(path, fields)
     if not stat_bits.S_ISDIR(os.lstat(target).st_mode):
@@ -76,11 +80,14 @@ def extract(fields: ExtractFields[str, int]) -> None:
     owner = mapped_owner(fields) or (_owner(fields["user"]) if fields["copy_uid_gid"] and fields["user"] else None)
     report(ready=True)
     rules = Rules(layer=False, keep_directories=fields["keep_directories"], owner=owner)
+    mounts = (destination for _, destination, _ in fields["mounts"])
+    copied = CopiedFiles(path, mounts, bytes_max=fields["kept_bytes"], entry_bytes=fields["entry_bytes"])
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         reader = TarReader(partial(_read_and_report, decompressed(io.FileIO(0, closefd=False))))
-        Unpacker(root_fd, rules, os.fsencode(target)).apply(reader)
+        Unpacker(root_fd, rules, os.fsencode(target)).apply(reader, copied.noting(reader))
         reader.drain()
+        return copied.read()
     except (TarError, UnpackError, CompressionError) as error:
         raise TaskError("invalid", str(error)) from error
     finally:

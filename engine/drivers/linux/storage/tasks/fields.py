@@ -50,11 +50,14 @@ class ExtractFields[Tree, Fd](FilesFields[Tree, Fd]):
     Attributes:
         keep_directories: Refuse to replace a directory by a file, and the reverse.
         copy_uid_gid: Let `user` own the files.
+        kept_bytes: Return the files outside mounts, up to this size, of which each entry takes `entry_bytes`; or 0.
     """
 
     keep_directories: bool
     copy_uid_gid: bool
     user: str
+    kept_bytes: int
+    entry_bytes: int
 
 
 class DiffFields[Tree](TypedDict):
