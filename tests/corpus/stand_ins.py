@@ -77,12 +77,24 @@ def load_stand_ins(daemon: Daemon) -> None:
     assert status == 200, answer
 
 
-def load_release(daemon: Daemon, name: str, first: str) -> None:
-    """Load a stand-in, such as `stand-in:root`, whose program begins with the shell commands `first`."""
+def release(name: str, first: str, added_volume: str = "", **changes: Any) -> Any:
+    """Return a stand-in, such as `stand-in:root`, whose program begins with the shell commands `first`."""
     program = _MAIN.replace("\n", f"\n{first}\n", 1) if first else _MAIN
     layers = busybox_layer(), _layer({PROGRAM: program, "/stand-in/index.html": "answers\n"})
-    image = image_of(*layers, Entrypoint=[PROGRAM], Cmd=["serve"], Env=_ENVIRONMENT, **_CONFIGS[name.partition(":")[2]])
-    status, answer = daemon.request("POST", "/images/load", image.docker_archive(name))
+    config = {
+        "Entrypoint": [PROGRAM],
+        "Cmd": ["serve"],
+        "Env": _ENVIRONMENT,
+        **_CONFIGS[name.partition(":")[2]],
+        **changes,
+    }
+    if added_volume:
+        config["Volumes"] = {**config.get("Volumes", {}), added_volume: {}}
+    return image_of(*layers, **config)
+
+
+def load_release(daemon: Daemon, name: str, first: str) -> None:
+    status, answer = daemon.request("POST", "/images/load", release(name, first).docker_archive(name))
     assert status == 200, answer
 
 

@@ -55,6 +55,7 @@ _POLL_S = 0.01
 class Ending(enum.StrEnum):
     PASSED = "passed"
     ADVISED = "passed after a refusal"
+    NOT_COVERED = "not covered"
     NOT_STARTED = "did not start"
     FAILED = "failed"
 
