@@ -62,10 +62,8 @@ def create_backends(
     read_only: bool,
 ) -> Backends:
     """Create the operations that the API's routes call, and start the sampler of `docker stats` in `nursery`."""
-    retention = reactors.retention
-    sizes = reactors.sizes
-    swarm = SwarmAccess(store, retention, None if read_only else _swarm_backend(drivers, reactors))
-    networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
+    swarm = SwarmAccess(store, reactors.retention, None if read_only else _swarm_backend(drivers, reactors))
+    networks = NetworkOperations(store, swarm, reactors.network_planning, reactors.retention, reactors.dry_runs)
     volumes = _volume_operations(store, settings, reactors)
     consoles = Consoles(drivers.streams)
     creation = CreateOperations(store, reactors.creator, swarm, drivers.networks, settings.config)
@@ -80,8 +78,8 @@ def create_backends(
         client_identifier=drivers.client_identifier,
         creation=creation,
         containers=reactors.container_operations,
-        container_pruner=ContainerPruner(store, reactors.container_operations, retention, sizes, reactors.dry_runs),
-        checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
+        container_pruner=_container_pruner(store, reactors),
+        checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, reactors.retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
         execs=_exec_operations(store, consoles, reactors),
@@ -90,7 +88,7 @@ def create_backends(
         stats=_start_sampler(store, drivers, nursery),
         recent_health=reactors.containers.health.recent,
         images=reactors.images,
-        image_removals=ImageRemovals(store, reactors.images, retention, reactors.dry_runs),
+        image_removals=ImageRemovals(store, reactors.images, reactors.retention, reactors.dry_runs),
         networks=networks,
         volumes=volumes,
         snapshots=reactors.snapshot_operations,
@@ -102,8 +100,8 @@ def create_backends(
         upgrade_sessions=reactors.upgrade_sessions,
         supervisor=SupervisorOperations(store, drivers.runtime.is_outdated),
         rollbacks=rollbacks,
-        retention=retention,
-        sizes=sizes,
+        retention=reactors.retention,
+        sizes=reactors.sizes,
         refusals=Refusals(store),
         swarm=swarm,
         builder=None if read_only else reactors.builds,
@@ -113,6 +111,10 @@ def create_backends(
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _container_pruner(store: StateStore, reactors: Reactors) -> ContainerPruner:
+    return ContainerPruner(store, reactors.container_operations, reactors.retention, reactors.sizes, reactors.dry_runs)
 
 
 def _volume_operations(store: StateStore, settings: LiveSettings, reactors: Reactors) -> VolumeOperations:

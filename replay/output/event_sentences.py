@@ -151,6 +151,8 @@ def _own_sentence(event: Event) -> str:
         case c.ContainerNoted():
             attributes = ", ".join(f"{key} {value}" for key, value in event.attributes.items())
             return f"{event.action}{f' ({attributes})' if attributes else ''}, by a client"
+        case c.ContainerRecipeAmended(has_consent=True):
+            return "may be updated by `docker upgrade --all` from now on"
         case c.ContainerRecipeAmended(gap=None):
             return f"got files from a client: {abridged(sorted(event.files), 5)}"
         case c.ContainerRecipeAmended(gap=Gap.HOOK):

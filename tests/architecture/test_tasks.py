@@ -21,7 +21,7 @@ TASKS = {
     for name, value in vars(module).items()
     if isinstance(value, Task)
 }
-CONVERTED_RESULTS = (verifier.VERIFY_WITH_KEYS, verifier.VERIFY_KEYLESS)
+CONVERTED_RESULTS = (verifier.VERIFY_WITH_KEYS, verifier.VERIFY_KEYLESS, workers.EXTRACT_ARCHIVE)
 """The engine decodes their JSON into other types than the worker has encoded."""
 
 

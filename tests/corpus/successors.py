@@ -63,7 +63,7 @@ class SuccessorWorker(UpgradeWorker):
         done = self._client("docker", "upgrade", "--all")
         if done.returncode == 1 or "NOT COVERED" in done.stdout:
             self._outcome.seen["ending"] = Ending.NOT_COVERED
-            self._outcome.error = " ".join(output_of(done).partition("TO DO")[2].split())[:400]
+            self._outcome.error = " ".join(output_of(done).partition("BECAUSE")[2].split())[:400]
             assert self._outcome.error, output_of(consent) + output_of(done)
             return
         assert done.returncode == 0 and "was updated" in done.stdout, output_of(done)

@@ -396,10 +396,11 @@ class NoteContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class AmendRecipe(ContainerCommand, frozen=True, kw_only=True):
-    """Add copied files to a container's recipe, or say why it is incomplete. Does nothing without a complete one."""
+    """Add copied files or consent to a recipe, or say why it is incomplete. Does nothing without a complete one."""
 
     files: Mapping[str, EncryptedValue] = {}
     gap: Gap | None = None
+    has_consent: bool = False
 
 
 class RequireRunning(ContainerCommand, frozen=True, kw_only=True):

@@ -124,10 +124,12 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
 
 
 def _amend_recipe(state: ContainerState, command: c.AmendRecipe) -> Events:
-    if state.recipe is None or state.recipe.gap or not (command.files or command.gap):
+    if state.recipe is None or state.recipe.gap:
+        return ()
+    if not (command.files or command.gap or (command.has_consent and not state.recipe.has_consent)):
         return ()
     gap = command.gap or (None if state.recipe.has_room_for(command.files) else Gap.FILES)
-    return (e.ContainerRecipeAmended(files={} if gap else command.files, gap=gap),)
+    return (e.ContainerRecipeAmended(files={} if gap else command.files, gap=gap, has_consent=command.has_consent),)
 
 
 def _restore(state: ContainerState, command: c.RestoreContainer) -> Events:

@@ -479,11 +479,12 @@ class ContainerNoted(Event, frozen=True, kw_only=True):
 
 
 class ContainerRecipeAmended(Event, frozen=True, kw_only=True):
-    """A client has copied files into the stopped container, or has done something that its recipe cannot hold."""
+    """A client has copied files in, has consented to updates, or has done something that the recipe cannot hold."""
 
     NAME: ClassVar[str] = "container.recipe_amended"
     files: Mapping[str, EncryptedValue] = {}
     gap: Gap | None = None
+    has_consent: bool = False
 
 
 class ContainerCopyRecorded(Event, frozen=True, kw_only=True):

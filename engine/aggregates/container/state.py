@@ -449,7 +449,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerNoted():
             return replace(state, terminal=event.attributes) if event.action == "resize" else state
         case e.ContainerRecipeAmended():
-            return replace(state, recipe=state.recipe and state.recipe.amended(event.files, event.gap))
+            recipe = state.recipe and state.recipe.amended(event.files, event.gap, has_consent=event.has_consent)
+            return replace(state, recipe=recipe)
         case e.ContainerRenamed():
             return replace(state, name=event.name)
         case e.ContainerUnlinked():

@@ -112,7 +112,8 @@ def _add_update_routes(routes: Blueprint, runs: UpgradeRuns, updates: Updates) -
 
     @routes.get("/updates/<name>")
     async def inspect_candidate(name: str) -> Response:
-        return json_response(document(updates.candidate(updates.project_of(name), is_asked=True)))
+        state = updates.find(name)
+        return json_response(document(updates.candidate(state.project, is_asked=True)) | {"Service": state.service})
 
     @routes.post("/updates/<name>/run")
     async def update(name: str) -> Response:

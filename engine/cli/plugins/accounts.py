@@ -24,22 +24,20 @@ class Account(NamedTuple):
     user: pwd.struct_passwd
     folder: str
 
-    def call(self, work: Callable[[], object], *, is_limited: bool = False) -> Any:
+    def call(self, work: Callable[[], object]) -> Any:
         """Return the JSON value that `work` gives in a child process of this user.
 
-        Args:
-            work: It may raise CommandError and OSError.
-            is_limited: The child and its programs are killed after LIMIT_S, and each gets LIMIT_BYTES of memory. A file
-                that they read may have become a pipe, or a link to `/dev/zero`.
+        The child and its programs are killed after LIMIT_S, and each gets LIMIT_BYTES of memory. A file that they read
+        may have become a pipe, or a link to `/dev/zero`.
+
         Raises:
             CommandError: `work` has failed or taken too long, or this process may not become the user.
         """
 
         def run(sender: Connection) -> None:
             try:
-                if is_limited:
-                    os.setsid()
-                    resource.setrlimit(resource.RLIMIT_DATA, (LIMIT_BYTES, LIMIT_BYTES))
+                os.setsid()
+                resource.setrlimit(resource.RLIMIT_DATA, (LIMIT_BYTES, LIMIT_BYTES))
                 self._become()
                 answer = {"Result": work()}
             except (CommandError, OSError, KeyboardInterrupt) as error:
@@ -53,7 +51,7 @@ class Account(NamedTuple):
             with sender:
                 child.start()
             try:
-                if not receiver.poll(LIMIT_S if is_limited else None):
+                if not receiver.poll(LIMIT_S):
                     raise CommandError(f"There was no result within {LIMIT_S} seconds.")
                 answer = json.loads(receiver.recv_bytes())
             except EOFError as error:
@@ -62,7 +60,7 @@ class Account(NamedTuple):
                 child.terminate()
                 raise
             finally:
-                if is_limited and child.pid:
+                if child.pid:
                     with suppress(ProcessLookupError):
                         os.killpg(child.pid, signal.SIGKILL)
                 child.join()

@@ -44,6 +44,7 @@ def services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, A
                 *_namespace_owners(service).values(),
                 *(source.partition(":")[0] for source in service.get("volumes_from", ())),
             ],
+            "HasVolumesFrom": bool(service.get("volumes_from")),
             "RestartsWith": [other for other, need in service.get("depends_on", {}).items() if need.get("restart")],
             "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
             **_pulls(service, built),

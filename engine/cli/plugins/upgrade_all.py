@@ -49,7 +49,8 @@ def upgrade_all(client: Client, arguments: Namespace) -> int:
             outcomes.append(outcome)
     if rows:
         say("")
-        print_table(("NOT COVERED", "BECAUSE", "TO DO"), ((row["Name"], row["Reason"], row["Remedy"]) for row in rows))
+        cells = ((row["Name"].removeprefix(_LONE_PREFIX), f"{row['Reason']}. {row['Remedy']}") for row in rows)
+        print_table(("NOT COVERED", "BECAUSE"), cells)
     notices = [_notice(row) for row in rows if not row.get("IsRefusal")]
     for candidate in client.json("GET", "/updates"):
         texts = (f"In {candidate['Project']}, {sentence}" for sentence in candidate["Pinned"])
@@ -65,9 +66,8 @@ def upgrade_container(client: Client, arguments: Namespace) -> int:
     candidate = client.json("GET", f"/updates/{quote(arguments.container, safe='')}")
     registries = [registry for user in candidate["Logins"] for registry in user["Registries"]]
     rows: list[Any] = []
-    outcome = _run(
-        client, candidate["Project"], options_of(arguments), logins_for(registries, client.global_options), rows
-    )
+    options = options_of(arguments) | {"NamedService": candidate["Service"]}
+    outcome = _run(client, candidate["Project"], options, logins_for(registries, client.global_options), rows)
     for row in rows:
         say(_notice(row).text)
     return outcome["ExitCode"] if outcome else FAILED
@@ -101,7 +101,7 @@ def _logins(client: Client, users: Sequence[Any]) -> dict[str, Any]:
         if user["Uid"] not in (None, os.geteuid()):
             try:
                 account = account_of(user["Uid"], "/")
-                logins |= account.call(partial(logins_for, user["Registries"], ()), is_limited=True)
+                logins |= account.call(partial(logins_for, user["Registries"], ()))
             except CommandError as error:
                 say(f"The logins of the user {user['Uid']} are not used. {error}")
     missing = {registry for user in users for registry in user["Registries"]} - logins.keys()

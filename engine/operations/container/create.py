@@ -166,6 +166,7 @@ class ContainerCreator:
             uid=earlier.uid if earlier else parse_actor(cause.actor).host_user,
             platform=options.platform,
             writable_submounts=options.writable_submounts,
+            has_consent=bool(earlier and earlier.has_consent),
         )
 
     async def _with_log_plugin(self, facts: RuleFacts, host: HostConfig) -> RuleFacts:

@@ -56,15 +56,17 @@ class ContainerFiles:
         *,
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
+        is_late: bool = False,
     ) -> None:
-        """Unpack a tar into a directory of the container. If that is stopped, its recipe gets the files."""
+        """Unpack a tar into a directory of the container, and update its recipe. `is_late` is that of the files."""
         container_id = self._store.views.containers.find(container).container_id
         async with (
             self._trees.uploading(container_id),
             self._mounted(container_id, path, generated_files=False) as root,
         ):
             state = self._store.container(container_id)
-            keeps_files = not state.alive and state.recipe is not None and state.recipe.gap is None
+            recipe = state.recipe
+            keeps_files = recipe is not None and recipe.gap is None and (not state.alive or bool(recipe.files))
             try:
                 files = await self._trees.extract(
                     replace(root, requested_name=container),
@@ -77,8 +79,9 @@ class ContainerFiles:
             finally:
                 self._sizes.invalidate(root.container_id)
         if keeps_files:
-            files = files and [replace(file, is_of_user=copy_uid_gid) for file in files]
-            await record_copy(self._store, container_id, files, cause)
+            is_late = is_late or state.has_been_started
+            files = files and [replace(file, is_of_user=copy_uid_gid, is_late=is_late) for file in files]
+            await record_copy(self._store, state, files, cause)
         await note(self._store, root.container_id, cause, "extract-to-dir")
 
     async def changes(self, container: str) -> Sequence[Change]:

@@ -4,13 +4,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.container.commands import AmendRecipe
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container.compose import is_hook, owning_project, project_scope, service_name
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.container.recipe import CopiedFile, Gap, Recipe
-from engine.aggregates.values.ids import ContainerID
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
 from engine.projections.views import Views
@@ -25,17 +26,20 @@ def copied_files(store: StateStore, recipe: Recipe) -> list[CopiedFile]:
 
 
 async def record_copy(
-    store: StateStore, container_id: ContainerID, files: Sequence[CopiedFile] | None, cause: Cause
+    store: StateStore, state: ContainerState, files: Sequence[CopiedFile] | None, cause: Cause
 ) -> None:
-    """Add files to a container's recipe. None stands for files that cannot be kept."""
+    """Add files to a container's recipe, or only renew its files if it runs. None stands for too large ones."""
+    container_id = state.container_id
     if (recipe := store.newest(container_id).recipe) is None:
         return
+    known = {file.path: file for file in copied_files(store, recipe)}
     changed = {}
-    for file in files or ():
-        plaintext = msgspec.msgpack.encode(file)
-        if file.path not in recipe.files or store.vault.decrypt(recipe.files[file.path]) != plaintext:
-            changed[file.path] = await store.vault.encrypt(recipe.config.owner, plaintext)
-    command = AmendRecipe(container_id=container_id, files=changed, gap=Gap.FILES if files is None else None)
+    for file in (file for file in files or () if file.path in known or not state.alive):
+        latest = replace(file, is_late=known.get(file.path, file).is_late)
+        if latest != known.get(file.path):
+            changed[file.path] = await store.vault.encrypt(recipe.config.owner, msgspec.msgpack.encode(latest))
+    gap = Gap.FILES if files is None and not state.alive else None
+    command = AmendRecipe(container_id=container_id, files=changed, gap=gap)
     with suppress(Rejected):  # The container was removed meanwhile.
         await store.log.execute(command, cause=cause)
 

@@ -186,7 +186,7 @@ class UpgradeRuns:
         if request.dry_run:
             changes = {} if refusals else plan.changes
             reasons = (*refusals, *plan.omissions, *messages.about_troubles(troubles))
-            outcome = messages.dry_run(run.state, changes, reasons, plan.new_digests(), is_online=request.online)
+            outcome = messages.dry_run(run.state, changes, reasons, plan.new_digests(), plan.command)
             return await self._report_run(run, outcome, cause)
         await self._note_images(project, plan.pulled_or_replaced(), cause)
         if plan.changes and not refusals:

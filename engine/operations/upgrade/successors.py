@@ -7,7 +7,6 @@ import io
 import stat
 import tarfile
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 import trio
@@ -18,10 +17,10 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.container.compose import DEPENDS_ON_LABEL, IMAGE_LABEL
 from engine.aggregates.values.container.config import HostConfig, NetworkingConfig
 from engine.aggregates.values.container.recipe import CopiedFile, Recipe
-from engine.aggregates.values.ids import ContainerID, short
+from engine.aggregates.values.ids import ContainerID
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
-from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.operations.container.create import CreateOperations, CreateOptions
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.files import ContainerFiles
@@ -68,7 +67,7 @@ class Succession:
         try:
             while self._to_replace:
                 state = store.container(self._to_replace[0])
-                with trio.CancelScope(shield=True):  # No rollback would know a successor under its temporary name.
+                with trio.CancelScope(shield=True):  # It could not be repeated once the container is removed.
                     await self._replace(state, cause, requester)
                 self._to_replace.pop(0)
                 await trio.lowlevel.checkpoint()
@@ -79,7 +78,8 @@ class Succession:
                 await self._start(state, cause)
                 self._to_start.pop(0)
         except (Rejected, DriverError) as error:
-            return f"{state.name} cannot be {'created anew' if self._to_replace else 'started'}: {error.message}"
+            step = "created anew" if self._to_replace else "started"
+            return f"{state.name} cannot be {step}: {error.message.rstrip('.')}"
         return ""
 
     async def _start(self, state: ContainerState, cause: Cause) -> None:
@@ -90,7 +90,7 @@ class Succession:
                 raise
 
     async def _replace(self, state: ContainerState, cause: Cause, requester: Cause) -> None:
-        """Create the successor first, as Compose does, so that a refusal leaves the container in place."""
+        """Remove the container first. Under a temporary name, one outside Compose would be another project."""
         creation, containers, files = self._tools
         recipe = state.recipe
         assert recipe is not None, "a project without recipes is not covered"
@@ -101,19 +101,23 @@ class Succession:
             image_id=self._image_ids[state.service],
         )
         request = self._request(state, recipe, options.image_id)
-        new_id = (await creation.create(f"{short(state.container_id)}_{state.name}", request, options, cause)).id
+        copied = [file for file in copied_files(self._store, recipe) if await self._is_wanted(state, file)]
+        await containers.remove(state, cause, force=True, volumes=False, requester=requester)
+        new_id = self._successors[state.container_id] = (await creation.create(state.name, request, options, cause)).id
+        now_s = self._store.clock.now_ns() // SECOND_NS
+        for is_of_user, is_late in sorted({(file.is_of_user, file.is_late) for file in copied}):
+            chosen = [file for file in copied if (file.is_of_user, file.is_late) == (is_of_user, is_late)]
+            terms = {"no_overwrite_dir_non_dir": True, "copy_uid_gid": is_of_user, "is_late": is_late}
+            await files.extract(new_id, "/", _archive(chosen, now_s), cause, **terms)
+
+    async def _is_wanted(self, state: ContainerState, file: CopiedFile) -> bool:
+        """Return False for a file such as a dump, which was copied in later, and was deleted after its use."""
         try:
-            copied, now_s = copied_files(self._store, recipe), self._store.clock.now_ns() // SECOND_NS
-            for is_of_user in sorted({file.is_of_user for file in copied}):
-                archive = _archive([file for file in copied if file.is_of_user is is_of_user], now_s)
-                await files.extract(new_id, "/", archive, cause, no_overwrite_dir_non_dir=True, copy_uid_gid=is_of_user)
-            await containers.remove(state, cause, force=True, volumes=False, requester=requester)
-        except Rejected, DriverError:
-            with suppress(Rejected):
-                await containers.remove(self._store.container(new_id), cause, force=True, volumes=False)
-            raise
-        await containers.rename(new_id, state.name, cause)
-        self._successors[state.container_id] = new_id
+            return not file.is_late or bool(await self._tools.files.stat(state.container_id, file.path))
+        except DriverError as error:
+            if error.kind is not ErrorKind.NOT_FOUND:
+                raise
+            return False
 
     def _request(self, state: ContainerState, recipe: Recipe, image_id: str) -> Request:
         """Return the client's request again, with the networks and limits that the container has now."""

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.container.commands import AmendRecipe
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.timer import UpgradeRecord
@@ -32,7 +33,7 @@ from engine.reactors.image.reactor import ImageReactor
 
 PULLS_S_MAX = 2 * 3600
 """How long the pulls of one project may take. A registry that sends a byte now and then must not hold up the others."""
-_OPTIONS = ("retry", "no_rollback", "dry_run", "timeout", "min_age", "is_repeated")
+_OPTIONS = ("retry", "no_rollback", "dry_run", "timeout", "min_age", "is_repeated", "named_service")
 
 
 class Candidate(NamedTuple):
@@ -60,8 +61,8 @@ class Updates:
         states = (state for state in self._store.views.containers if not is_one_off(state.config.labels))
         return sorted({s.project for s in states if not (s.project.startswith(LONE_PREFIX) and is_stopped(s))})
 
-    def project_of(self, container: str) -> str:
-        return self._store.views.containers.find(container).project
+    def find(self, container: str) -> ContainerState:
+        return self._store.views.containers.find(container)
 
     def candidate(self, project: str, *, is_asked: bool = False) -> Candidate:
         """Say what an update of a project would cover. With `is_asked`, a person asks for it."""
@@ -78,7 +79,11 @@ class Updates:
         # A recipe whose key is lost is as good as none.
         states = [s if s.recipe and store.vault.has_key(s.recipe.config) else replace(s, recipe=None) for s in states]
         volumes = {s.container_id: requested_config(store, s.recipe).volumes or () for s in states if s.recipe}
-        record = self._runs.records.get(project) or (UpgradeRecord(uid=None) if is_asked else None)
+        record = self._runs.records.get(project)
+        has_consent = record is not None
+        if project.startswith(LONE_PREFIX):  # Another container may have had this name.
+            has_consent = all(state.recipe and state.recipe.has_consent for state in states)
+        record = record or UpgradeRecord(uid=None) if has_consent or is_asked else None
         return coverage_of(project, states, volumes, record, store.views)
 
     async def run(
@@ -101,7 +106,12 @@ class Updates:
                 services=dict(coverage.services), inactive=tuple(inactive), is_from_recipes=True, **chosen
             )
             record = self._runs.records.get(project)
-            if options.is_repeated and record is not None:
+            is_lone = project.startswith(LONE_PREFIX)
+            if is_lone and not (options.is_repeated or options.dry_run):
+                consenting = AmendRecipe(container_id=containers[0].container_id, has_consent=True)
+                await self._store.log.execute(consenting, cause=cause)
+            elif options.is_repeated and (is_lone or record is not None):
+                record = record or UpgradeRecord(uid=None)
                 request = replace(request, no_rollback=record.no_rollback, timeout=record.timeout_ns)
             elif options.is_repeated and not (await self._planner.plan(project, request)).survey.snapshot_trees:
                 running = next(state for state in containers if not is_stopped(state))

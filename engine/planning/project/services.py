@@ -29,11 +29,12 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         hook_images: The image of each of its `pre_start` hooks.
         has_hooks: It has a hook of any kind.
         mounts: Its volumes and binds, by their paths in the container.
-        helper_mounts: The same for its hooks, with their paths. The first service also has those of `jobs`.
+        helper_mounts: The mounts of its hooks, with their paths. The first service also has those of `jobs`.
         files: The SHA-256 of each config and secret that Compose copies into its containers, by their paths.
         networks: The keys of its networks in the file.
         depends_on: The condition for each service that it depends on, such as `service_healthy`.
         shares_with: The services whose namespaces or volumes it uses. Compose replaces it together with them.
+        has_volumes_from: It also gets the volumes of another container.
         restarts_with: The services on which it depends with `restart: true`.
         labels: Its labels that begin with `ishmael.`.
         refreshed: The names of the service's images that `docker compose pull` always pulls.
@@ -52,6 +53,7 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     networks: tuple[str, ...] = ()
     depends_on: dict[str, str] = {}
     shares_with: tuple[str, ...] = ()
+    has_volumes_from: bool = False
     restarts_with: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     refreshed: tuple[str, ...] = ()

@@ -100,6 +100,7 @@ def coverage_of(
             mounts=dict(_mounts(state, requested_volumes[state.container_id], views)),
             depends_on=dict.fromkeys(owners[name], "") | _conditions(state),
             shares_with=tuple(sorted(owners[name])),
+            has_volumes_from=bool(state.host.volumes_from),
             labels={key: value for key, value in (state.config.labels or {}).items() if key.startswith(PREFIX)},
         )
         for name, state in newest.items()
@@ -130,7 +131,7 @@ def _obstacle(
         return Uncovered(name, "it has a hook, which only Compose can run", "Update it with `docker upgrade`.")
     has_consent = bool(record) or (name == project and any(map(_has_policy, running)))
     if Gap.FILES in gaps:
-        remedy = "Mount those files instead."
+        remedy = "Create the container anew, and mount those files if it still needs them."
         return Uncovered(name, "the files that were copied into it are too large to keep", remedy, has_consent)
     if not all(state.recipe for state in members):
         remedy = shell.message(
@@ -162,9 +163,10 @@ def _reason_to_keep(state: ContainerState, views: Views) -> tuple[str, str] | No
         if label in labels and (labels[label].lower() in _TRUE) is value:
             return f"it has the label `{label}={labels[label]}`", ""
     image = views.images.get(state.image_id)
-    reference = parse(state.config.image)
-    if image is None or not any(source.startswith(f"{reference.repository}@") for source in image.sources):
-        return f"its image was not pulled as {reference.familiar}", ""
+    name = state.config.image
+    repository = "" if state.image_id.endswith(f":{name}") else parse(name).repository
+    if image is None or not any(source.startswith(f"{repository}@") for source in image.sources):
+        return f"its image was not pulled as {name}", ""
     if any(point.image_id != tagged_id(point.source, views.images) for point in state.mounts if point.image_id):
         return "an image that it mounts has lost its name", "Update it with `docker upgrade`."
     return None
@@ -190,6 +192,7 @@ def _mounts(state: ContainerState, requested: Collection[str], views: Views) -> 
     of_image = set(state.config.volumes or ()).difference(requested)
     for point in state.mounts:
         volume = views.volumes.get(point.name)
-        is_of_image = volume is not None and volume.anonymous and point.destination in of_image
-        if point.type in ("bind", "volume") and not is_of_image:
-            yield point.destination, WantedMount(source=point.name or point.source, is_writable=point.rw)
+        is_anonymous = volume is not None and volume.anonymous
+        if point.type in ("bind", "volume") and not (is_anonymous and point.destination in of_image):
+            source = "" if is_anonymous else point.name or point.source
+            yield point.destination, WantedMount(source=source, is_writable=point.rw)

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from engine.aggregates.upgrade import Upgrade, UpgradeState
-from engine.aggregates.values.container.compose import LONE_PREFIX
 from engine.aggregates.values.upgrade import Baseline, ExitCode, Failure, Member, Omission, Outcome
 from engine.lib import shell
 from engine.lib.clock import SECOND_NS
@@ -60,10 +59,13 @@ def listed(names: Iterable[str]) -> str:
     return abridged(sorted(set(names)), NAMES_MAX)
 
 
-def command_of(project: str, *, is_online: bool) -> Template:
-    """Return the command for a piece of advice. Without `--online`, a failure would take customers' writes back."""
-    if project.startswith(LONE_PREFIX):
-        return t"docker upgrade --container {project.removeprefix(LONE_PREFIX)}"
+def command_of(container: str, *, is_online: bool) -> Template:
+    """Return the command for a piece of advice. Without `--online`, a failure would take customers' writes back.
+
+    `container` is one of the project if the run needed no Compose file, and otherwise "".
+    """
+    if container:
+        return t"docker upgrade --container {container}"
     return t"docker upgrade --online" if is_online else t"docker upgrade"
 
 
@@ -156,15 +158,14 @@ def dry_run(
     changes: Mapping[str, str],
     reasons: Sequence[Omission],
     new_digests: Collection[str],
-    *,
-    is_online: bool,
+    command: Template,
 ) -> Outcome:
     """Return the outcome of `docker upgrade --dry-run`.
 
     Webhooks send it (`is_news`) only if `new_digests` has a digest that the previous dry run did not report.
     """
     result = f"A run would update {described(changes) or 'nothing'} in {state.project}."
-    advice = [shell.message(t"Run `{command_of(state.project, is_online=is_online)}`.")] if changes else []
+    advice = [shell.message(t"Run `{command}`.")] if changes else []
     outcome = _outcome(state.project, [result], advice, reasons, state.breakage)
     details = (*outcome.details, "This was a dry run. Nothing was pulled, built or changed.")
     is_news = not set(state.dry_run_outcome.reasons).issuperset(new_digests)
@@ -296,7 +297,8 @@ def rolled_back(state: UpgradeState, breakage: Failure | None, facts: RollbackFa
         outcome = _outcome(project, [result, *data], list(_about_lost_writes(state)), facts.omissions, breakage)
         return replace(outcome, details=tuple(map(_line, details)), reasons=(*outcome.reasons, HELD))
 
-    command = command_of(project, is_online=upgrade.is_online)
+    has_no_file = upgrade.is_repeated or not state.is_of_compose
+    command = command_of(upgrade.members[0].name if has_no_file else "", is_online=upgrade.is_online)
     verb = "was interrupted" if failure.is_interruption else "has failed"
     result = f"The upgrade of {project} {verb}, and the old version works again"
     advice = []
@@ -400,7 +402,7 @@ def _outcome(
     steps = [*advice, *(omission.advice for omission in shown if omission.advice)]
     exit_code = max((omission.exit_code for omission in omissions), default=ExitCode.SUCCESS)
     if further:
-        lines.append(f"There are {len(further)} more reasons.")
+        lines.append(f"There are {len(further)} more reasons." if len(further) > 1 else "There is one more reason.")
         steps += ["See the other reasons."] if any(omission.advice for omission in further) else []
     if breakage:
         lines.append(f"An earlier error lasts. {breakage.cause}.")

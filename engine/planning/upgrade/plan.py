@@ -96,18 +96,20 @@ class UpgradePlan:
         orphans: The containers to remove, because their services are no longer in the file.
         recreates_all: All `services` get new containers. That is also so if Compose creates a network anew, because
             version 5 connects the present ones again without their aliases, and for a new volume, which 2.26 misses.
+        command: The command that advice names for another run.
         changes: What changes, by service. If it is empty, the run stops and starts nothing.
     """
 
     def __init__(self, state: UpgradeState, request: UpgradeRequest, facts: Facts, views: Views) -> None:
         self._state = state
         self._request = request
-        self._command = command_of(state.project, is_online=request.online)
         self._facts = facts
         self._views = views
         self._covered = list(map(data_of, facts.inventory.trees(Method.SNAPSHOT)))
         self._wanted = wanted = request.services
         self.containers = views.containers.of_scope(state.scope)
+        named = self.containers[0].name if request.is_from_recipes and self.containers else ""
+        self.command = command_of(named, is_online=request.online)
         self._deployed: dict[str, list[ContainerState]] = {}
         for container in self.containers:
             self._deployed.setdefault(container.service, []).append(container)
@@ -119,6 +121,7 @@ class UpgradePlan:
         parts = [part for part in self._parts if not request.only or not set(part).isdisjoint(request.only)]
         self.selected = {name for part in parts for name in part}
         stopped = {name for name in wanted if any(map(is_stopped_by_client, self._deployed.get(name, ())))}
+        self._stopped = stopped
         staying = with_dependents(stopped, needs)
         self.omissions = list(self._about_stopped(stopped, needs))
         self.left_out: set[str] = set()
@@ -341,7 +344,7 @@ class UpgradePlan:
         for service, path in sorted(self._facts.outdated_files.items()):
             if service in self.selected and service not in self.changes:
                 text = f"Not updated: {service}, because Compose does not notice the new content of {path}"
-                advice = shell.message(t"Run `{self._command} --force-recreate {service:operand}`.")
+                advice = shell.message(t"Run `{self.command} --force-recreate {service:operand}`.")
                 yield refusal(f"outdated {service}", text, advice)
         for source, service, container in self._facts.replaced:
             if service in self.selected and service not in self.changes:
@@ -396,11 +399,11 @@ class UpgradePlan:
                 name for name, deployed in containers if self._baseline(deployed) in (*_UNWELL, Baseline.FAILED)
             )
             advice = (
-                shell.message(t"{broken} does not work. Repair it, or run `{self._command} --retry`.") if broken else ""
+                shell.message(t"{broken} does not work. Repair it, or run `{self.command} --retry`.") if broken else ""
             )
             if self._request.online and not advice:  # A job of CI has failed, and somebody waits for its release.
                 advice = "Deploy another version, or repeat the command with `--retry`."
-            elif not advice and any(map(self._is_edited_since_rollback, held)):
+            elif not (advice or self._request.is_from_recipes) and any(map(self._is_edited_since_rollback, held)):
                 advice = (
                     "To deploy the new settings with the images that run, repeat the command with `--pull missing`. "
                     "If they repair the new version, use `--retry`."
@@ -442,33 +445,39 @@ class UpgradePlan:
             image_id = short(self.images.set_aside(image).removeprefix("sha256:"))
             text = f"{subject} an earlier run has set the new image of {image} aside"
             advice = shell.message(
-                t"Deploy it with `{self._command} --retry`, or remove it with `docker rmi {image_id}`."
+                t"Deploy it with `{self.command} --retry`, or remove it with `docker rmi {image_id}`."
             )
             yield refusal(f"aside {image}", text, advice)
 
     def _about_switches(self, name: str, subject: str) -> Iterator[Omission]:
         """Yield each path that would lose its files, unless `--retry` names the service."""
-        if (self._request.retry and name in self._request.only) or not self._wanted[name].replicas:
+        request = self._request
+        if (request.retry and name in (*request.only, request.named_service)) or not self._wanted[name].replicas:
             return
+        check = "Check the Compose file, and variables such as HOME."
+        retry = t"{self.command} --retry {name:operand}"
+        if request.is_from_recipes:
+            check = "Read the notes of its new release."
+            retry = t"docker upgrade --container {self._deployed[name][0].name} --retry"
         for entry in self._facts.inventory:
             is_mounted = any(mount.service == name and mount.is_writable for mount in entry.mounts)
             if entry.category is Category.PARTIAL_FILE and entry.obstacle is not None and is_mounted:
                 text = f"{subject} a new container would lack a part of the data in {entry.name}"
-                advice = shell.message(
-                    t"{entry.obstacle.problem}. To do without that part, run `{self._command} --retry {name:operand}`."
-                )
+                advice = shell.message(t"{entry.obstacle.problem}. To do without that part, run `{retry}`.")
                 yield refusal(f"partial {entry.source}", text, advice)
         for switch in self._switches(name):
             if danger := danger_of(switch, self._facts.empty):
-                advice = shell.message(
-                    t"Check the Compose file, and variables such as HOME. "
-                    t"To start {name} without those files, run `{self._command} --retry {name:operand}`."
-                )
+                advice = shell.message(t"{check} To start {name} without those files, run `{retry}`.")
                 yield refusal(f"switch {name} {switch.path}", f"{subject} {danger}", advice)
 
     def _about_shared_network(self, name: str, subject: str) -> Iterator[Omission]:
-        """Yield each service of an inactive profile that would lose its network, because Compose ignores it."""
+        """Yield each service that would lose its network, because it is stopped or its profile is not active."""
         owner_ids = {container.container_id for container in self._deployed.get(name, ())}
+        for other in sorted(self._stopped):
+            if name in self._wanted[other].shares_with:
+                text = f"{subject} {other} is stopped, and could not start with a new container of {name}"
+                advice = shell.message(t"Start it with `docker start {self._deployed[other][0].name}`, or remove it.")
+                yield self._by_choice(f"{STOPPED}{other}", text, advice)
         for other in self._request.inactive:
             running = (container for container in self._deployed.get(other, ()) if container.alive)
             if not owner_ids.isdisjoint(map(self._views.containers.network_owner, running)):
@@ -486,9 +495,10 @@ class UpgradePlan:
             project = owning_project(guest.config.labels)
             # A stopped service could never start again, because it names its owner by id.
             if name and (guest.alive or project) and guest.project != self._state.project:
-                text = f"{subject} {guest.name} uses the network of {name}, and is not in this project"
+                use = "uses the network of" if used[0] in owners else "has a link to"
+                text = f"{subject} {guest.name} {use} {name}, and is not in this project"
                 again = "with `docker compose up -d --force-recreate` in its project" if project else "by hand"
-                advice = shell.message(t"Run `{self._command} --retry`, and then create {guest.name} anew, {again}.")
+                advice = shell.message(t"Run `{self.command} --retry`, and then create {guest.name} anew, {again}.")
                 yield refusal(f"network guest {guest.name}", text, advice)
 
     def _pull_error(self, name: str) -> str:
@@ -594,7 +604,7 @@ class UpgradePlan:
             if data := next((data for data in written if any(overlap(data, other) for other in shared)), None):
                 text = f"{name} is no longer in the Compose file, and a new service would share {data.name} with it"
                 yield refusal(
-                    f"orphan {name}", text, shell.message(t"Remove {name} with `{self._command} --remove-orphans`.")
+                    f"orphan {name}", text, shell.message(t"Remove {name} with `{self.command} --remove-orphans`.")
                 )
         for container in self._views.containers:
             labels = container.config.labels

@@ -51,7 +51,7 @@ def switches_of(
         if path in new_sources:
             if new_sources[path] is not old:
                 yield Switch(service, path, old, new_sources[path])
-        elif image_volumes is not None and path not in inherited and not wanted.shares_with:
+        elif image_volumes is not None and path not in inherited and not wanted.has_volumes_from:
             outer = next((new_sources[folder] for folder in folders_above(path) if folder in new_sources), None)
             yield Switch(service, path, old, None, outer)
 

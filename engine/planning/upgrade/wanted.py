@@ -73,6 +73,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         answers: The answers of the registries, by the names of images in the file.
         invocation: How the client runs Compose, or None.
         is_from_recipes: The services describe the present containers, and the engine replaces those itself.
+        named_service: The service of the container that `--container` names, or "".
         is_repeated: `docker upgrade --all` has sent the request.
     """
 
@@ -98,6 +99,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     answers: dict[str, Answer] = {}
     invocation: Invocation | None = None
     is_from_recipes: bool = False
+    named_service: str = ""
     is_repeated: bool = False
 
 

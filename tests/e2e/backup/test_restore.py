@@ -100,13 +100,13 @@ def test_what_a_project_mounts_from_its_kept_folder_is_restored(tmp_path: Path) 
         assert server.run("docker exec shop-app-1 cat /site/index /settings").split() == ["page", "listen"]
 
 
-def test_a_job_whose_container_was_pruned_gets_its_image_back_or_is_named(tmp_path: Path) -> None:
+def test_a_job_whose_container_was_removed_gets_its_image_back_or_is_named(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init")
         server.engine.post("/images/load?quiet=1", image_of(busybox_layer(), Cmd=["job"]).docker_archive("job:latest"))
         app = service(depends_on={"job": {"condition": "service_completed_successfully"}})
         server.deploy("shop", {"app": app, "job": {"image": "job", "command": ["true"]}})
-        server.run("cd shop; docker container prune -f; docker backup; docker rmi job")
+        server.run("cd shop; docker rm shop-job-1; docker backup; docker rmi job")
         assert "job had neither a container nor its image job" in server.run("cd shop; docker backup")
 
         server.run("cd shop; docker compose down; cd ..; mv shop lost")
@@ -148,7 +148,7 @@ def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Pa
     with running_server(tmp_path) as server:
         server.run("restic init; mkdir -p certificates shop/own; echo hush > key")
         server.deploy("shop", {"app": app, "job": job, "tool": tool}, secrets={"key": {"file": f"{tmp_path}/key"}})
-        report = server.run("cd shop; docker container prune -f; docker backup")
+        report = server.run("cd shop; docker rm shop-job-1; docker backup")
         assert f"Also not saved: {tmp_path}/certificates (of tool, whose profile is not active).\n" in report
 
         server.run("cd shop; docker compose down -v; cd ..; mv shop lost; rm key")
@@ -169,7 +169,7 @@ def test_the_placeholder_of_an_inactive_profile_does_not_prevent_a_backup(tmp_pa
         server.run("mv shop elsewhere; docker backup -p shop")  # Without the files, the profiles are not known.
 
 
-def test_a_pruned_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path) -> None:
+def test_a_removed_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path) -> None:
     def release(program: str) -> None:
         archive = image_of(busybox_layer(), Cmd=[program]).docker_archive("job:latest")
         server.engine.request("POST", "/images/load?quiet=1", archive)
@@ -181,7 +181,7 @@ def test_a_pruned_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path
         release("false")
         server.run("restic init; cd shop; docker upgrade", 3)
         release("false")  # The rollback has put the tag back. A pull would move it again.
-        report = server.run("cd shop; docker container prune -f; docker backup")
+        report = server.run("cd shop; docker rm shop-job-1; docker backup")
         assert "Whole images: busybox.\n" in report and "its image job was rolled back" in report
 
 

@@ -44,7 +44,7 @@ def test_a_project_is_updated_with_its_creators_logins_and_without_its_files(tmp
         host.publish("2")
         assert "A run would update app" in host.night("--dry-run")
         assert "is too young" in host.night("--min-age", "3d")
-        assert uncovered(host.night("--except", "album")) == {"album": "`--except` names it"}
+        assert uncovered(host.night("--except", "album")) == {"album": "`--except` names it."}
         assert host.version("album") == "1"
 
         for version in ("2", "3"):
@@ -229,6 +229,63 @@ def test_a_container_from_docker_run_is_a_project_of_one(host: SharedHost) -> No
     assert (seen(), host.version("wiki")) == (["1", "100", "100"], "3")
 
 
+def test_consent_belongs_to_a_container_and_not_to_its_name(host: SharedHost) -> None:
+    run = ("run", "-d", "--name=db", "--stop-signal=KILL", "--network=none", host.image)
+    host.engine.cli(*run)
+    host.run("", "upgrade", "--container", "db")
+    host.engine.cli("rename", "db", "former")
+    other = host.engine.out(*run)
+    host.publish("2")
+    output = host.night()
+    assert "container:former was updated" in output and list(uncovered(output)) == ["db"]
+    assert host.engine.json("/containers/db/json")["Id"] == other
+
+
+def test_the_advice_about_a_moved_volume_works_for_a_container_that_shares_a_network(host: SharedHost) -> None:
+    host.publish("1", Volumes={"/data": {}})
+    host.publish("1", tag="vpn")
+    up(host, "wiki", vpn=host.service(image=f"{host.image}:vpn"), app=host.service(network_mode="service:vpn"))
+    host.publish("2", Volumes={"/config": {}})
+    row = uncovered(host.night(code=1))["wiki"]
+    assert "app would start with an empty /data" in row and host.version("wiki") == "1"
+    host.run("", *row.split("`")[1].split()[1:])
+    assert host.version("wiki") == "2"
+
+
+def test_odd_services_do_not_end_the_night(host: SharedHost) -> None:
+    image_id = host.engine.out("create", host.image) and host.engine.json(f"/images/{host.image}/json")["Id"]
+    up(host, "pinned", app=with_data(host, image=image_id.removeprefix("sha256:")))
+    up(host, "scaled", app=host.service(volumes=["/own"], scale=2))
+    up(host, "tunnel", app=with_data(host), guest=host.service(image=image_id, network_mode="service:app"))
+    host.engine.cli("stop", "tunnel-guest-1")
+    host.publish("2")
+    output = host.night()
+    assert "its image was not pulled" in uncovered(output)["pinned/app"]
+    assert (host.version("scaled"), host.version("tunnel")) == ("2", "1")
+    host.engine.cli(*output.partition("Start it with `docker ")[2].partition("`")[0].split())
+    host.night()
+    assert host.version("tunnel") == "2"
+
+
+def test_a_successor_gets_the_latest_copy_of_a_file_and_no_dump_that_was_deleted(host: SharedHost) -> None:
+    def copy(path: str, content: str) -> None:
+        host.write("file", content)
+        host.engine.cli("cp", str(host.root / "file"), f"wiki-app-1:{path}")
+
+    up(host, "wiki", app=with_data(host))
+    host.engine.cli("stop", "wiki-app-1")
+    for path in ("/settings", "/dump", "/later"):
+        copy(path, "old")
+    host.engine.cli("start", "wiki-app-1")
+    copy("/settings", "fixed")
+    for version, path in (("2", "/dump"), ("3", "/later")):
+        host.engine.cli("exec", "wiki-app-1", "rm", path)
+        host.publish(version)
+        host.night()
+        assert host.version("wiki") == version
+        assert host.engine.out("exec", "wiki-app-1", "sh", "-c", f"cat /settings; test ! -e {path}") == "fixed"
+
+
 def test_a_file_that_was_copied_into_a_mount_is_not_copied_again(host: SharedHost) -> None:
     up(host, "wiki", app=with_data(host))
     host.engine.cli("exec", "wiki-app-1", "ln", "-s", "/data", "/link")
@@ -243,14 +300,6 @@ def test_a_file_that_was_copied_into_a_mount_is_not_copied_again(host: SharedHos
     assert host.version("wiki") == "2"
     seen = host.engine.out("exec", "wiki-app-1", "sh", "-c", "cat /data/rows /data/linked /etc/app; test ! -e /link")
     assert seen.split() == ["new", "new", "last"]
-
-
-def test_a_moved_volume_of_the_image_needs_a_person(host: SharedHost) -> None:
-    host.publish("1", Volumes={"/data": {}})
-    up(host, "wiki", app=host.service())
-    host.publish("2", Volumes={"/config": {}})
-    assert "app would start with an empty /data" in uncovered(host.night(code=1))["wiki"]
-    assert host.version("wiki") == "1"
 
 
 def test_the_timer_does_not_follow_a_link_that_is_made_while_it_stops_a_service(host: SharedHost) -> None:

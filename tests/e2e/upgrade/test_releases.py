@@ -96,7 +96,7 @@ def test_a_dry_run_only_asks_the_registry(releases: Releases) -> None:
     assert [engine.out(*words) for words in listings] == before
 
     releases.stop_registry()
-    assert "cannot be looked up" in site.upgrade(1, "--dry-run")
+    assert "connection refused" in site.upgrade(1, "--dry-run").lower()
     assert "was rolled back before" in site.condition("upgrade")
 
 

@@ -48,7 +48,7 @@ def started_at(site: Site, name: str) -> str:
 
 @both_versions_of_compose
 def test_a_good_version_is_kept_and_a_bad_one_goes_back_with_its_data(deploy: Deploy, is_current: bool) -> None:
-    site = deploy(shop() | {"dns": service(volumes=["media:/data"])}, is_current=is_current)
+    site = deploy(shop() | {"files": service(volumes=["media:/data"]), "dns": service()}, is_current=is_current)
     starts = {name: started_at(site, name) for name in site.services}
     assert "shop is up to date." in site.upgrade(0)
     assert {name: started_at(site, name) for name in site.services} == starts
@@ -200,7 +200,7 @@ def test_files_that_change_during_a_run_are_not_deployed(deploy: Deploy, is_curr
         assert config["Labels"][label] == labels[label]
 
 
-def test_a_pruned_job_gets_its_new_build_and_its_tag_back_after_a_failure(deploy: Deploy, tmp_path: Path) -> None:
+def test_a_removed_job_gets_its_new_build_and_its_tag_back_after_a_failure(deploy: Deploy, tmp_path: Path) -> None:
     def release(program: str) -> None:
         (tmp_path / "job/Dockerfile").write_text(f'FROM busybox\nCMD ["{program}"]\n')
 
@@ -209,7 +209,7 @@ def test_a_pruned_job_gets_its_new_build_and_its_tag_back_after_a_failure(deploy
     app = service(depends_on={"job": {"condition": "service_completed_successfully"}})
     site = deploy({"app": app, "job": {"build": str(tmp_path / "job")}}, is_current=False)
     good_id = site.engine.json("/images/shop-job/json")["Id"]
-    site.engine.cli("container", "prune", "-f")
+    site.engine.cli("rm", "shop-job-1")
     release("false")
     assert "job has exited with code 1" in site.upgrade(3, "--build")
     assert site.engine.json("/images/shop-job/json")["Id"] == good_id

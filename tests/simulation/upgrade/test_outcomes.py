@@ -220,11 +220,11 @@ def test_an_update_that_waits_behind_a_held_back_service_is_named(tell: Any) -> 
     tell(story)
 
 
-def test_a_job_stays_held_back_when_its_container_is_pruned(tell: Any) -> None:
+def test_a_job_stays_held_back_when_its_container_is_removed(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         file = changed(SHOP, "migrate", behaviour=CRASH)
         await shop.upgrade(file)
-        await shop.world.ask("POST", "/containers/prune", status=200)
+        await shop.world.ask("DELETE", "/containers/shop-migrate-1", status=204)
         assert "migrate was rolled back before" in (await shop.upgrade(file)).message
         assert (await shop.upgrade(file, Retry=True)).exit_code == 3
 

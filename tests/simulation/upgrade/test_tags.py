@@ -41,6 +41,7 @@ def test_a_rollback_leaves_the_tag_for_a_project_that_is_down_and_has_run_the_ne
         _, new = await install(shop)
         assert (await shop.upgrade(FILE)).exit_code == 0
         labels = {"com.docker.compose.project": "blog", "com.docker.compose.service": "app"}
+        labels["com.docker.compose.config-hash"] = "1"
         await shop.world.ask("POST", "/containers/create?name=blog", {"Image": "app", "Labels": labels}, status=201)
         await shop.world.ask("POST", "/containers/blog/start", status=204)
         await shop.world.ask("DELETE", "/containers/blog?force=1", status=204)

@@ -33,6 +33,7 @@ class CopiedFile(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         mode: The type and the permissions, as `stat` has them.
         content: For a link, its target.
         is_of_user: The client has asked for the container's user as the owner, instead of `uid` and `gid`.
+        is_late: It was first copied after the container had run. A successor gets it only if it is still there.
     """
 
     path: str
@@ -41,6 +42,7 @@ class CopiedFile(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     gid: int
     content: bytes = b""
     is_of_user: bool = False
+    is_late: bool = False
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -52,6 +54,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         platform: The platform that the request has named, or "".
         writable_submounts: The request's API version leaves the mounts below a read-only bind writable.
         files: The latest `CopiedFile` at each path, as MessagePack.
+        has_consent: A person has asked for an update of this container outside Compose, or of a predecessor.
     """
 
     config: EncryptedValue
@@ -60,9 +63,11 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     writable_submounts: bool = False
     files: Mapping[str, EncryptedValue] = {}
     gap: Gap | None = None
+    has_consent: bool = False
 
-    def amended(self, files: Mapping[str, EncryptedValue], gap: Gap | None) -> Recipe:
-        return replace(self, files={} if gap else {**self.files, **files}, gap=gap)
+    def amended(self, files: Mapping[str, EncryptedValue], gap: Gap | None, *, has_consent: bool) -> Recipe:
+        files = {} if gap else {**self.files, **files}
+        return replace(self, files=files, gap=gap, has_consent=self.has_consent or has_consent)
 
     def has_room_for(self, files: Mapping[str, EncryptedValue]) -> bool:
         return sum(len(value.box) for value in {**self.files, **files}.values()) <= FILES_BYTES_MAX

@@ -137,7 +137,7 @@ def _find_files(client: Client, project: str) -> ProjectFiles | None:
 
     try:
         account = account_of(os.stat(known.deployment.files[0]).st_uid, folder)
-        files = msgspec.convert(account.call(read, is_limited=True), ProjectFiles)
+        files = msgspec.convert(account.call(read), ProjectFiles)
     except CommandError as error:
         return replace(known, unknown=[f"{unknown} (their owner cannot read them: {str(error).rstrip('.')})"])
     variables = {"HOME": account.user.pw_dir, "USER": account.user.pw_name}
