@@ -1,4 +1,4 @@
-"""Values of megabytes cost the engine's memory and disk once, however often they are repeated or requested."""
+"""Large values cost the engine's memory and disk once, however often they are repeated or requested."""
 
 import contextlib
 import json
@@ -13,7 +13,7 @@ from tests.support.processes import memory_bytes
 
 pytestmark = [pytest.mark.root, pytest.mark.real_processes]
 MIB = 1 << 20
-LABEL = "x" * (3 * MIB)
+LABEL = "x" * (MIB - 100)
 
 
 @pytest.fixture
@@ -41,17 +41,17 @@ def request_stream(path: Path, target: str = "/events?since=1") -> socket.socket
 def test_events_of_a_container_with_a_large_label(watched: Engine, tmp_path: Path) -> None:
     watched.post("/containers/create?name=n0", {"Image": "busybox", "Cmd": ["true"], "Labels": {"large": LABEL}})
     before = peak_bytes(watched)
-    for number in range(30):
+    for number in range(90):
         watched.post(f"/containers/n{number}/rename?name=n{number + 1}")
     watched.restart()  # The messages are now read from the file.
     assert sum(path.stat().st_size for path in watched.data_root.glob("*.db*")) < 30 * MIB
     with contextlib.ExitStack() as stack:
-        *unread, last = (stack.enter_context(request_stream(tmp_path / "ro.sock")) for _ in range(40))
+        *unread, last = (stack.enter_context(request_stream(tmp_path / "ro.sock")) for _ in range(120))
         watched.json("/info")
         for connection in unread:
             connection.close()
         renames = (json.loads(line) for line in stack.enter_context(last.makefile("rb")) if b'"rename"' in line)
-        for number in range(30):
+        for number in range(90):
             attributes = next(renames)["Actor"]["Attributes"]
             assert (attributes["name"], attributes["large"] == LABEL) == (f"n{number + 1}", True)
     assert peak_bytes(watched) - before < 64 * MIB

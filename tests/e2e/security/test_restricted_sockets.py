@@ -219,7 +219,7 @@ def test_a_flood_of_streams_uses_only_that_containers_quota(engine: Engine, read
 
 
 def test_unread_responses_are_charged_to_the_container(engine: Engine, read_only: Engine) -> None:
-    engine.post("/containers/create?name=large", {"Image": "busybox", "Labels": {"text": "x" * (1 << 20)}})
+    engine.post("/containers/create?name=large", {"Image": "busybox", "Labels": {"text": "x" * 1_048_000}})
     hostile = run_client(engine, read_only.socket, "flood GET /containers/large/json", "-d", "-e", "CONNECTIONS=30")
     engine.wait_for(lambda: "flooded" in engine.out("logs", hostile), 60)
     assert 0 < int(engine.out("logs", hostile).split()[1]) <= LIMITS.client_memory_bytes >> 20
