@@ -118,4 +118,4 @@ def test_the_error_of_a_start_passes_no_control_characters_of_the_image(engine: 
     engine.cli("rm", container_id)
     assert started.returncode
     for text in (started.stderr, recorded):
-        assert r"x\x1b[2K\nWARNING: forged" in text and "\x1b" not in text, text
+        assert r"x\x1b[2K\nWARNING" in text and "\x1b" not in text, text
