@@ -113,7 +113,7 @@ class Shop:
         absent = self._share.rename(self._share.with_name("absent"))
         engine.start()
         booted = f"{time.time():.3f}"
-        engine.wait_for(lambda: "failed to mount local volume" in self.inspect(DB)["State"]["Error"])
+        engine.wait_for(lambda: "is missing, but was there at the last start" in self.inspect(DB)["State"]["Error"])
         meanwhile()
         assert [self.inspect(name)["State"]["Status"] for name in (APP, PROXY)] == ["restarting"] * 2
         absent.rename(self._share)

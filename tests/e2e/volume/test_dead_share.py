@@ -11,6 +11,7 @@ import pytest
 from tests.support.commands.volumes import send
 from tests.support.engine import Engine
 from tests.support.servers.share import mounted_share
+from tests.support.storage.host_mounts import mounted
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 COPIES = 14
@@ -93,9 +94,10 @@ def test_a_restart_policy_outlasts_a_volume_whose_share_has_died(engine: Engine,
                 "run", "-d", "--name", name, "--restart=always", "-v", "nas:/m:nocopy", "busybox", "sleep", "1000"
             )
         share.disconnect()
-    (share.path / "file").touch()
-    os.kill(engine.json("/containers/app/json")["State"]["Pid"], signal.SIGKILL)
-    engine.wait_for(lambda: "is disconnected" in engine.json("/containers/app/json")["State"]["Error"])
-    engine.cli("rm", "-f", "idle")
-    engine.wait_for(lambda: engine.json("/containers/app/json")["State"]["Status"] == "running")
-    assert engine.out("exec", "app", "ls", "/m") == "file"
+    with mounted("-t", "tmpfs", "tmpfs", share.path):  # The share is back.
+        (share.path / "file").touch()
+        os.kill(engine.json("/containers/app/json")["State"]["Pid"], signal.SIGKILL)
+        engine.wait_for(lambda: "is disconnected" in engine.json("/containers/app/json")["State"]["Error"])
+        engine.cli("rm", "-f", "idle")
+        engine.wait_for(lambda: engine.json("/containers/app/json")["State"]["Status"] == "running")
+        assert engine.out("exec", "app", "ls", "/m") == "file"

@@ -1,8 +1,6 @@
 """A restart policy does not start a container on an empty folder in the place of its data."""
 
-import contextlib
 import json
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,18 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import Engine, run_ishmaeld, running_engine
+from tests.support.storage.host_mounts import mounted
 
 pytestmark = [pytest.mark.root, pytest.mark.core]
 ADD_A_ROW = ("busybox", "sh", "-c", "echo row >>/data/rows; exec sleep 1000")
-
-
-@contextlib.contextmanager
-def mounted(*arguments: str | Path) -> Iterator[None]:
-    subprocess.run(["mount", *arguments], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", arguments[-1]], check=True)
 
 
 @pytest.fixture

@@ -64,7 +64,8 @@ def test_a_restart_policy_waits_for_a_file_of_a_late_disk(engine: Engine, tmp_pa
     engine.cli("run", "-d", "--name=app", "--restart=always", mounts[kind], "busybox", "sh", "-c", script)
     show("empty")
     engine.touch_to_exit("app", "/exit")
-    engine.wait_for(lambda: "error mounting" in engine.json("/containers/app/json")["State"]["Error"])
+    error = "error mounting" if kind == "subpath" else "is missing, but was there at the last start"
+    engine.wait_for(lambda: error in engine.json("/containers/app/json")["State"]["Error"])
     show("disk")
     engine.wait_for(lambda: engine.cli("exec", "app", "cat", "/file", check=False).stdout == "settings")
 
