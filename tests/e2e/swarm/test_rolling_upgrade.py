@@ -1,6 +1,7 @@
 """A swarm is upgraded from a release, one node at a time. ISHMAEL_FORMER names the release's source tree."""
 
 import contextlib
+import json
 import os
 import subprocess
 from pathlib import Path
@@ -35,7 +36,8 @@ def upgrade(engine: Engine) -> None:
 
 
 def has_new_version(manager: Engine) -> bool:
-    return "cluster.protocol_raised" in manager.replay("log", "--all", "--json").stdout
+    events = map(json.loads, manager.replay("log", "--all", "--json").stdout.splitlines())
+    return any(event["name"] == "cluster.protocol_raised" and event["data"]["protocol"] == PROTOCOL for event in events)
 
 
 def protocol_of(source: Path) -> int:
