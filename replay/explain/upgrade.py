@@ -10,7 +10,7 @@ from engine.aggregates import backup, upgrade
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Recorded
 from engine.aggregates.upgrade import ROLLBACK_ACTOR, UpgradeState
-from engine.aggregates.values.container.compose import lone_project
+from engine.aggregates.values.container.compose import LONE_PREFIX, lone_project
 from engine.aggregates.values.upgrade import ExitCode
 from engine.lib import shell
 from engine.planning.upgrade.messages import command_of, described
@@ -100,7 +100,8 @@ def _about_upgrades(state: UpgradeState, history: list[Recorded]) -> Iterator[Fa
         if last.paused_services:
             yield "only paused" if last.is_online else "also restarted", ", ".join(last.paused_services)
     if held := sorted({version.service for version in state.held_versions}):
-        command = shell.command(t"{command_of(state.project, is_online=last is not None and last.is_online)} --retry")
+        container = "" if state.is_of_compose else state.project.removeprefix(LONE_PREFIX)
+        command = shell.command(t"{command_of(container, is_online=last is not None and last.is_online)} --retry")
         yield "held back", f"versions of {', '.join(held)} that were rolled back; `{command}` deploys one"
 
 
