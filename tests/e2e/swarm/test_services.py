@@ -346,7 +346,7 @@ def test_a_service_with_only_a_published_port_shows_where_it_answers(node: Engin
 @pytest.mark.slow
 def test_undo_and_rollback_say_what_to_do_with_a_stack(node: Engine) -> None:
     install_cli_plugins(node)
-    web = {"image": "busybox", "command": "sleep 4321", "deploy": {"replicas": 0}}
+    web = {"image": "busybox", "working_dir": "/site-4321", "deploy": {"replicas": 0}}
     stack = json.dumps({"version": "3.8", "services": {"web": web}})
     node.cli("stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", data=stack)
     for options in ((), ("--list",)):
