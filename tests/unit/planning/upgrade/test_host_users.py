@@ -1,9 +1,8 @@
-"""Only a process of the host gives a record its user."""
+"""Only a process of the host gives a record or a recipe its user."""
 
 import pytest
 
-from engine.aggregates.decider import Cause
-from engine.operations.upgrade.records import host_user
+from engine.aggregates.values.actor import parse_actor
 
 
 @pytest.mark.parametrize(
@@ -18,4 +17,4 @@ from engine.operations.upgrade.records import host_user
     ],
 )
 def test_a_client_in_a_container_or_on_the_network_is_no_user_of_the_host(actor: str, uid: int | None) -> None:
-    assert host_user(Cause(actor=actor, correlation="")) == uid
+    assert parse_actor(actor).host_user == uid
