@@ -145,7 +145,7 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
             shutil.copytree(tmp_path / path, new.root / path)
         done = new.run("set -a; . /etc/restic/environment; docker backup restore --all --yes")
         output = done.stdout
-        assert done.returncode == 1
+        assert done.returncode == 0, output
         commands = output.partition("Start them with:\n")[2].splitlines()
         assert len(commands) == len(PROJECTS)
         for command in commands:
