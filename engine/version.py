@@ -12,6 +12,8 @@ DATA_ROOT_VERSION = 2
 DOCKER_VERSION = "29.10.1+ishmael"
 """The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
 a second version in it."""
+BUILDKIT_RELEASE = "0.35"
+"""The release of BuildKit that the builder follows."""
 
 ApiVersion = tuple[int, int]
 
@@ -50,3 +52,7 @@ def parse_min_api_version(text: str) -> ApiVersion:
     if version > API_VERSION_MAX:
         raise ValueError(f"maximum supported API version is {format_api_version(API_VERSION_MAX)}: {text}")
     return version
+
+
+BUILDKIT_RELEASE = "0.35"
+"""The release of BuildKit that the builder follows."""

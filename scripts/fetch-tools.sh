@@ -4,7 +4,7 @@
 #   runc, crun        foreign OCI runtimes, and the JSON schema of their configuration
 #   docker            the CLI, unless one of version 28 is on PATH; version 26 if no newer one can be fetched
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
-#   a current Compose from conda-forge, if the machine has micromamba: Debian's has no `pre_start` hooks
+#   a current Compose and buildx from conda-forge, if the machine has micromamba: Debian's lack newer features
 #   cosign            signs images
 #   restic            backs up a project, also to OpenSSH's sftp-server
 #   skopeo, dockerd   other programs with which images are exchanged
@@ -143,17 +143,20 @@ lacks() { # program, a library
     LD_LIBRARY_PATH=$tools/$libraries ldd "$tools/usr/bin/$1" | grep -q "$2.*not found"
 }
 
-fetch_current_compose() (
-    [ ! -e "$tools/current/docker-compose" ] || return 0
+fetch_current() ( # a package of conda-forge with its version, and its program
+    [ ! -e "$tools/current/$2" ] || return 0
     command -v micromamba >/dev/null || return 1
     work=$(mktemp -d "$tools/current.XXXXXX")
     trap 'rm -rf "$work"' EXIT
     micromamba create --quiet --yes --no-deps --root-prefix "$work/root" --prefix "$work/env" \
-        --channel conda-forge docker-compose=5.5.1 || return 1
+        --channel conda-forge "$1" || return 1
     mkdir -p "$tools/current"
-    cp -L "$work/env/bin/docker-compose" "$work/" && mv "$work/docker-compose" "$tools/current/" && echo current Compose
+    cp -L "$work/env/bin/$2" "$work/" && mv "$work/$2" "$tools/current/" && echo "$1"
 )
-fetch_current_compose || echo "no micromamba, or no current Compose: the tests that need it will be skipped" >&2
+fetch_current docker-compose=5.5.1 docker-compose ||
+    echo "no micromamba, or no current Compose: the tests that need it will be skipped" >&2
+fetch_current docker-buildx=0.34.1 docker-buildx ||
+    echo "no micromamba, or no current buildx: the tests that need it will be skipped" >&2
 
 # It is in sbin on Debian, and in bin on Ubuntu.
 fetch_dockerd() {

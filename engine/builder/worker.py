@@ -11,10 +11,10 @@ from engine.formats.llb.operations import Platform as WirePlatform
 from engine.lib.rpc.messages import to_message
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.lib.rpc.proto import llb_pb2
+from engine.version import BUILDKIT_RELEASE
 
 _LABEL = "org.mobyproject.buildkit.worker."
-VERSION = pb.Version(package="ishmael", version="v0.13.0", dockerfile=DOCKERFILE_VERSION)
-"""The version of BuildKit whose protocol is implemented."""
+VERSION = pb.Version(package="ishmael", version=f"v{BUILDKIT_RELEASE}.0", dockerfile=DOCKERFILE_VERSION)
 
 
 class Worker:

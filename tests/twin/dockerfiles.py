@@ -239,6 +239,11 @@ first_instructions = st.one_of(_settings.map(str), _copies.map(str), _runs.map(s
 last_bases = _one("first", "first", "first", "busybox", "links", "opaque")
 last_instructions = st.one_of(first_instructions, _from_first.map(str))
 """For the last stage, which may read the first."""
+RECENT_BUILDKIT = (0, 35)
+recent_instructions = _line(_one("COPY", "ADD"), _one("--chown=5:", "--chown=app:"), _single_sources, _folders)
+recent_options = st.sampled_from(((), *(("--build-arg", f"BUILDKIT_DISABLE_ONBUILD={value}") for value in "01")))
+exported_folders = _one("/out", "/out/", "tmp", "/w/..//tmp", "/etc/passwd", "/missing")
+"""These three need a dockerd with RECENT_BUILDKIT. It has no labs, so `--unset` and `--reset` are not drawn."""
 build_options = st.sampled_from((
     (), (), (), ("--build-arg", "A=given"), ("--build-arg", "B=", "--build-arg", "GLOBAL=given"), ("--target", "first"),
     ("--label", "A=option"), ("--no-cache",), ("--no-cache-filter", "first"), ("--build-arg", "HTTP_PROXY=http://proxy"),

@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 import shutil
+import tarfile
 import tempfile
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -43,6 +45,12 @@ def pushed_media_types(daemon: Daemon, reference: str) -> dict[str, object]:
     if manifests := document.get("manifests"):
         return {"type": document["mediaType"], "image": pushed_media_types(daemon, manifests[0]["digest"])}
     return {"type": document["mediaType"], "top layer": document["layers"][-1]["mediaType"]}
+
+
+def buildkit_release(daemon: Daemon) -> tuple[int, ...]:
+    """Return the first two numbers of a daemon's version of BuildKit; none if it does not say."""
+    match = re.search(r"BuildKit[^:]*:\s+v(\d+)\.(\d+)", daemon.out("buildx", "inspect"))
+    return tuple(map(int, match.groups())) if match else ()
 
 
 class BuildMachine(TwinMachine):
@@ -120,6 +128,28 @@ class BuildMachine(TwinMachine):
             # dockerd would use its copy from an earlier build. Without one, both must get the empty file.
             self.twins.both(lambda daemon: daemon.post("/build/prune?all=1"))
         self._build(*options)
+
+    @step(instruction=dockerfiles.recent_instructions, options=dockerfiles.recent_options)
+    def add_recent_instruction(self, instruction: str, options: Sequence[str]) -> None:
+        if buildkit_release(self.twins.docker) >= dockerfiles.RECENT_BUILDKIT:
+            self.last.append(instruction)
+            self._build(*options)
+
+    @step(source=dockerfiles.exported_folders)
+    def export_folder(self, source: str) -> None:
+        """Export one folder of the result with `src`, and compare the names, modes and owners of its files."""
+
+        def observe(daemon: Daemon) -> object:
+            archive = Path(tempfile.mkdtemp(dir=self.folder)) / "files.tar"
+            options = ("--secret", f"id=key,src={self.folder / 'key'}", "-o", f"type=tar,dest={archive},src={source}")
+            if status := daemon.cli("buildx", "build", *options, str(self.context), check=False).returncode:
+                return status
+            with tarfile.open(archive) as tar:
+                return {member.name: [member.mode, member.uid, member.gid] for member in tar}
+
+        if buildkit_release(self.twins.docker) >= dockerfiles.RECENT_BUILDKIT:
+            self.twins.same("export", observe)
+            self.twins.both(lambda daemon: daemon.post("/build/prune?all=1"))  # A failed build leaves other steps.
 
     @step(options=st.lists(st.sampled_from(PUSH_OPTIONS), max_size=2, unique=True))
     def push(self, options: Sequence[str]) -> None:

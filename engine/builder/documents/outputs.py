@@ -57,6 +57,7 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
         rewrite_times: The epoch also limits the times of files.
         split: Write a folder for each platform; None if the client leaves the choice.
         prefix: The prefix of the file names of attestations.
+        folder: `src`, the folder whose contents a `local` or `tar` output gets; "" for all files.
     """
 
     kind: str
@@ -74,6 +75,7 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
     rewrite_times: bool = False
     split: bool | None = None
     prefix: str = ""
+    folder: str = ""
     annotations: tuple[Annotation, ...] = ()
 
     def epoch(self, frontend_epoch_s: int | None) -> int | None:
@@ -121,6 +123,8 @@ def output_of(exporter: Exporter, number: int) -> Output:
         raise invalid("refusing to create a tag with a digest reference")
     if by_digest and (tagged := [name for name in names if name.tag]):
         raise invalid(f"can't push tagged ref {tagged[0]} by digest")
+    if exporter.type in FILES and attributes.get("src") == "":
+        raise invalid("empty value for src; omit it to export the entire filesystem")
     inline = flag(attributes, "attestation-inline")
     oci_types = flag(attributes, "oci-mediatypes")
     return Output(
@@ -139,6 +143,7 @@ def output_of(exporter: Exporter, number: int) -> Output:
         rewrite_times=bool(flag(attributes, "rewrite-timestamp")),
         split=flag(attributes, "platform-split"),
         prefix=attributes.get("attestation-prefix", ""),
+        folder=attributes.get("src", ""),
         annotations=annotations_of(attributes),
     )
 
@@ -182,6 +187,10 @@ def annotations_of(attributes: Mapping[str, str]) -> tuple[Annotation, ...]:
         for key, value in attributes.items()
         if (match := _ANNOTATION.fullmatch(key))
     )
+
+
+def is_annotation(attribute: str) -> bool:
+    return _ANNOTATION.fullmatch(attribute) is not None
 
 
 def epoch_of(text: str) -> int | None:

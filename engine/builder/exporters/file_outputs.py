@@ -1,21 +1,27 @@
 """Results as files for the client: in a folder (`-o type=local`) or in a tar (`-o type=tar`).
 
-A single result is sent as it is. Several platforms, attestations and SOURCE_DATE_EPOCH need a tree of their own, which
-is made by file operations. Source: moby/buildkit exporter/local, exporter/tar.
+A single result is sent as it is. `src`, several platforms, attestations and SOURCE_DATE_EPOCH need a tree of their own,
+which is made by file operations. Source: moby/buildkit exporter/local, exporter/tar.
 """
 
 import posixpath
 from itertools import combinations
 
+from msgspec.structs import replace
+
 from engine.builder.build import Build
 from engine.builder.content.stores import closed_after
 from engine.builder.documents.outputs import Output, invalid
+from engine.builder.exporters.image import Product
 from engine.builder.exporters.image_outputs import BuildResults
 from engine.builder.session.sessions import Sessions
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.formats.llb.operations import NONE, Copy, FileAction
 from engine.lib.clock import SECOND_NS, Clock
 from engine.lib.entropy import Entropy
+from engine.lib.errors import DriverError, ErrorKind
+
+_GO_MODE_DIRECTORY = 1 << 31
 
 
 class FileExporter:
@@ -34,12 +40,30 @@ class FileExporter:
             f"exporting to client {'directory' if is_directory else 'tarball'}", self._clock
         ) as progress:
             with progress.action("copying files" if is_directory else "sending tarball"):
+                if output.folder:
+                    products = [await self._only_folder(build, product, output.folder) for product in built.products]
+                    built = replace(built, products=tuple(products))
                 tree = await self._arrange(build, output, built)
                 if is_directory:
                     await self._sessions.send_tree(build, tree, output.number)
                 else:
                     async with closed_after(self._trees.archive(tree)) as chunks:
                         await self._sessions.send_stream(build, chunks, output.number)
+
+    async def _only_folder(self, build: Build, product: Product, folder: str) -> Product:
+        """Return a result that has only the contents of one of its folders. Links are resolved inside the result."""
+        try:
+            path = f"/{await self._trees.resolve(product.tree, folder)}"
+            (entry,) = await self._trees.entries(product.tree, path, inside=False)
+        except DriverError as error:
+            reason = "no such file or directory" if error.kind is ErrorKind.NOT_FOUND else error.message
+            raise DriverError("export", f"src={folder}: {reason}", kind=error.kind) from error
+        if not entry.mode & _GO_MODE_DIRECTORY:
+            raise invalid(f"src={folder}: not a directory")
+        snapshot = build.temporary_snapshot(self._entropy.hex_id())
+        copy = Copy(src=path, dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True)
+        await self._trees.edit(snapshot, (), [FileAction(input=NONE, copy=copy)], [product.tree])
+        return replace(product, tree=(snapshot,))
 
     async def _arrange(self, build: Build, output: Output, built: BuildResults) -> Tree:
         is_split = built.by_platform if output.split is None else output.split

@@ -5,6 +5,7 @@ Source: moby/buildkit solver/llbsolver/history.go.
 """
 
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from functools import partial
 
 import msgspec
@@ -15,6 +16,7 @@ from engine.builder.decoding import read_request
 from engine.builder.progress import Progress
 from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import digest_of
+from engine.lib.clock import SECOND_NS
 from engine.lib.printable import printable_lines
 from engine.lib.rpc import grpc
 from engine.lib.rpc.grpc import Call, Method, Status
@@ -104,7 +106,9 @@ class History:
         """Send the existing builds, oldest first. Then, unless the client wants only those, send new events."""
         request = await read_request(call, pb.HistoryRequest)
         position = self._store.pump.position
-        call.begin()
+        # buildx computes the duration of a running build with the engine's time.
+        now = datetime.fromtimestamp(self._store.clock.now_ns() / SECOND_NS, UTC)
+        call.begin((("buildkit-current-timestamp", now.isoformat()),))
         builds = [build for build in self._store.views.builds.all() if request.ref in ("", build.reference)]
         if request.active_only:
             builds = [build for build in builds if not build.ended_at]

@@ -15,6 +15,7 @@ from engine.builder.build import Build
 from engine.builder.cache.import_export import INLINE, CacheTransfers, check_cache_output
 from engine.builder.concurrency import together
 from engine.builder.decoding import run_decoder
+from engine.builder.documents.attributes import check_file_output, ignored_attributes
 from engine.builder.documents.frontend_results import images_of, platform_warning, refs_of, texts_of
 from engine.builder.documents.manifests import Attestation
 from engine.builder.documents.outputs import (
@@ -93,10 +94,14 @@ class Job:
                 for exporter in exporters
             )
         self._outputs = [output_of(exporter, number) for number, exporter in enumerate(exporters)]
+        for exporter in exporters:
+            check_file_output(exporter)
         self._cache_imports = [to_value(backend, Exporter) for backend in request.cache.imports]
         self._cache_outputs = [cache_output_of(to_value(backend, Exporter)) for backend in request.cache.exports]
         for cache_output in self._cache_outputs:
             check_cache_output(cache_output)
+        caches = (*self._cache_imports, *(output.backend for output in self._cache_outputs))
+        self._warnings = tuple(dict.fromkeys(ignored_attributes(exporters, caches)))
         self._separate_caches = [output for output in self._cache_outputs if output.backend.type != INLINE]
         self._saving = trio.Lock()
         self._saved = 0
@@ -113,6 +118,10 @@ class Job:
 
     async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
         """Return the response of the exporters. Raises Rejected, DriverError, SolveError, or a frontend's Status."""
+        if self._warnings:
+            async with build.vertex_progress("[internal] check the attributes", self._parts.clock) as progress:
+                for warning in self._warnings:
+                    progress.warn(LintWarning(short=warning))
         await self._parts.caches.load(build, self._cache_imports)
         bridge.on_failure = partial(self._salvage, build)
         try:

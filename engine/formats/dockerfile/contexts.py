@@ -33,7 +33,7 @@ from engine.lib.gocompat.text import quoted
 
 IGNORE_FILE = ".dockerignore"
 SCRATCH = "scratch"
-_ARCHIVES = (b"BZh", b"\x1f\x8b\x08", b"\xfd7zXZ\x00")
+_ARCHIVES = (b"BZh", b"\x1f\x8b\x08", b"\xfd7zXZ\x00", b"\x28\xb5\x2f\xfd")
 _TAR_MAGIC = slice(257, 262)
 
 

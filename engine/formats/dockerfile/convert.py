@@ -35,6 +35,7 @@ from engine.formats.dockerfile.syntax.instructions import (
     Shell,
     StopSignal,
     Transfer,
+    Unset,
     User,
     Volume,
     Workdir,
@@ -46,11 +47,11 @@ from engine.formats.llb.operations import NONE, File, FileAction, MakeDirectory
 from engine.lib.errors import Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.duration import format_duration
-from engine.lib.gocompat.slash_paths import join
+from engine.lib.gocompat.slash_paths import clean, join
 from engine.lib.gocompat.text import quoted, quoted_all
 
 _SECRET = regexp.compile(
-    r"(?i)(?:_|^)(?:apikey|auth|credential|credentials|key|password|pword|passwd|secret|token)(?:_|$)"
+    r"(?i)(?:_|^)(?:apikey|auth|credential|credentials|key|password|pword|passwd|psw|secret|token)(?:_|$)"
 )
 _HARMLESS = regexp.compile(r"(?i)(?:_|^)(?:public|file|version)(?:_|$)")
 
@@ -106,6 +107,7 @@ def _convert_stage(conversion: Conversion, state: StageState, ignored: Matcher) 
         state.arguments = {}
     state.is_ready = True
     state.platform = state.platform or conversion.target_platform
+    state.reset()
     if "PATH" not in state.image.environment and state.platform.os != "windows":
         state.image.environment["PATH"] = PATH
     conversion.take_image(state)
@@ -178,6 +180,26 @@ def _label(context: InstructionContext, instruction: Label) -> None:
     context.record(" ".join(("LABEL", *(f"{name}={value}" for name, value in pairs))))
 
 
+def _unset(context: InstructionContext, instruction: Unset) -> None:
+    keyword = context.keyword.upper()
+    image = context.state.image
+    names = [context.expand(name) for name in instruction.names]
+    if keyword == "VOLUME":
+        _check_volumes(names)
+        unwanted = set(map(clean, names))
+        image.volumes = {path: None for path in image.volumes if clean(path) not in unwanted}
+        context.record(f"VOLUME --unset [{' '.join(names)}]")
+        return
+    if not all(names):
+        raise DockerfileSyntaxError(f"{keyword} --unset names can not be blank")
+    for name in names:
+        if keyword == "ENV":
+            context.state.unset_variable(name)
+        elif image.labels:
+            image.labels.pop(name, None)
+    context.record(f"{keyword} --unset {' '.join(names)}")
+
+
 # -- instructions that change only the configuration -------------------------------------------------------------------
 
 
@@ -224,7 +246,7 @@ def _expose(context: InstructionContext, instruction: Expose) -> None:
         specs += context.conversion.expand(port, context.state.environment).words
     ports = exposed_ports(specs, context.linter, context.ranges)
     context.state.image.ports |= dict.fromkeys(ports)
-    context.record(f"EXPOSE [{' '.join(ports)}]")
+    context.record(f"EXPOSE {' '.join(ports)}")
 
 
 def _user(context: InstructionContext, instruction: User) -> None:
@@ -232,10 +254,14 @@ def _user(context: InstructionContext, instruction: User) -> None:
     context.record(f"USER {context.state.image.user}")
 
 
-def _volume(context: InstructionContext, instruction: Volume) -> None:
-    paths = [context.expand(path) for path in instruction.paths]
+def _check_volumes(paths: list[str]) -> None:
     if not all(paths):
         raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
+
+
+def _volume(context: InstructionContext, instruction: Volume) -> None:
+    paths = [context.expand(path) for path in instruction.paths]
+    _check_volumes(paths)
     context.state.image.volumes |= dict.fromkeys(paths)
     # The classic builder's containers mount the volumes, so a later RUN finds the folders.
     later = (
@@ -318,6 +344,7 @@ _APPLY: Mapping[type[Instruction], Callable[[InstructionContext, Any], None]] = 
     Shell: _shell,
     StopSignal: _stop_signal,
     Transfer: apply_transfer,
+    Unset: _unset,
     User: _user,
     Volume: _volume,
     Workdir: _workdir,

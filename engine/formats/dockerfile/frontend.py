@@ -10,6 +10,7 @@ from engine.formats.dockerfile.contexts import Contexts
 from engine.formats.dockerfile.convert import convert
 from engine.formats.dockerfile.epoch import resolve_epoch
 from engine.formats.dockerfile.interface import (
+    DOCKERFILE_VERSION,
     BuiltImage,
     DockerfileError,
     ExternalFrontend,
@@ -23,17 +24,18 @@ from engine.formats.dockerfile.interface import (
     UnsupportedError,
     Warn,
 )
-from engine.formats.dockerfile.options import Options, parse_options
+from engine.formats.dockerfile.options import BUILDER_ARGUMENTS, Options, parse_options
 from engine.formats.dockerfile.stages import Conversion, StageState
 from engine.formats.dockerfile.steps import Output, assemble
 from engine.formats.dockerfile.syntax import directives, lines
 from engine.formats.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.formats.dockerfile.syntax.errors import lines as line_ranges
-from engine.formats.dockerfile.syntax.instructions import Dockerfile, read
+from engine.formats.dockerfile.syntax.instructions import Arg, Dockerfile, read
 from engine.formats.dockerfile.syntax.lint import NO_EMPTY_CONTINUATION, LintConfig, Linter, parse_lint_config
 from engine.formats.dockerfile.validate import validate_base_images, validate_casing, validate_stage_names
 from engine.formats.llb.graph import Excerpt, SourceFile
 from engine.formats.llb.operations import Platform
+from engine.lib.gocompat import regexp
 
 SIZE_MAX = 16 << 20
 BUILTIN_IMAGES = ("docker/dockerfile", "docker/dockerfile-upstream")
@@ -72,8 +74,18 @@ def _check_capabilities(requested: list[str]) -> None:
 
 
 def is_builtin(image: str) -> bool:
-    """Whether this frontend replaces an image. With a digest, the user wants exactly that image."""
-    return image.removeprefix("docker.io/").partition(":")[0] in BUILTIN_IMAGES and "@" not in image
+    """Whether this frontend replaces an image.
+
+    With a digest, the user wants exactly that image. A later version may have features that this frontend lacks.
+    """
+    name, _, tag = image.removeprefix("docker.io/").partition(":")
+    return name in BUILTIN_IMAGES and "@" not in image and _version(tag) <= _version(DOCKERFILE_VERSION)
+
+
+def _version(tag: str) -> tuple[int, ...]:
+    """Return the numbers with which a tag such as `1.29-labs` begins; none for `latest`."""
+    match = regexp.match(r"[0-9]{1,9}(?:\.[0-9]{1,9})*", tag)
+    return tuple(map(int, match[0].split("."))) if match else ()
 
 
 def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend | None:
@@ -127,7 +139,7 @@ def _images(
     built: list[BuiltImage] = []
     for platform in options.platforms or (None,):
         linter = Linter(_lint_config(options, file.data))
-        conversion = _image(request, options, platform, contexts, file, linter)
+        conversion = _image(request, options, platform, contexts, file, linter, "" if built else vertex)
         built.append((yield from (conversion if built else _with_warnings(conversion, linter, vertex))))
     return Outcome(images=tuple(built), multi_platform=options.is_multi_platform)
 
@@ -161,9 +173,12 @@ def _image(
     contexts: Contexts,
     file: SourceFile,
     linter: Linter,
+    warned_vertex: str,
 ) -> Generator[Question, Any, BuiltImage]:
     options = msgspec.structs.replace(options, platforms=(platform,) if platform else ())
     target, conversion = yield from _convert(request, options, contexts, file.data, linter)
+    if warned_vertex and not options.is_classic and (warnings := _ignored_arguments(conversion)):
+        yield Warn(vertex=warned_vertex, warnings=warnings)
     image_platform = platform or platforms.normalized(request.platform)
     if options.is_classic:
         graph, listing = classic.listed_graph(conversion, target, file)
@@ -179,6 +194,19 @@ def _image(
         base_config=target.base_config,
         epoch_s=conversion.epoch_s,
         scanned={name: assemble(output, file) for name, output in _scanned(conversion, target)},
+    )
+
+
+def _ignored_arguments(conversion: Conversion) -> tuple[LintWarning, ...]:
+    """Warn of each `BUILDKIT_*` argument that neither the builder nor an ARG of the Dockerfile uses."""
+    instructions = (command.instruction for state in conversion.stages for command in state.commands)
+    declarations = (instruction for instruction in instructions if isinstance(instruction, Arg))
+    declared = {argument.name for declaration in declarations for argument in declaration.arguments}
+    unused = conversion.options.arguments.keys() - declared - conversion.declared.keys()
+    return tuple(
+        LintWarning(short=f"The build argument {name} has no effect in this builder")
+        for name in sorted(unused)
+        if name.startswith("BUILDKIT_") and name.upper() not in BUILDER_ARGUMENTS
     )
 
 

@@ -1,7 +1,7 @@
 """The configuration of an image while instructions change it."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -14,6 +14,21 @@ from engine.lib.gocompat.json_fields import omit_empty
 
 COMMENT = "buildkit.dockerfile.v0"
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_SETTINGS = {
+    "cmd": "command",
+    "entrypoint": "entrypoint",
+    "env": "environment",
+    "expose": "ports",
+    "healthcheck": "health",
+    "label": "labels",
+    "onbuild": "triggers",
+    "shell": "shell",
+    "stopsignal": "stop_signal",
+    "user": "user",
+    "volume": "volumes",
+    "workdir": "directory",
+}
+"""The attribute of `ImageDraft` for each value of `FROM --reset`."""
 
 
 class ImageDraft:
@@ -90,6 +105,14 @@ class ImageDraft:
         other.history = list(self.history)
         other.triggers = ()
         return other
+
+    def reset(self, keys: Collection[str]) -> None:
+        """Clear the settings that `FROM --reset` names."""
+        blank = ImageDraft(self.platform)
+        for key in keys:
+            setattr(self, _SETTINGS[key], getattr(blank, _SETTINGS[key]))
+        if keys and not self.command and not self.entrypoint:
+            self.args_escaped = False
 
     def record(self, created_by: str, epoch_s: int | None, has_layer: bool = False) -> None:
         """Add a step to the history."""

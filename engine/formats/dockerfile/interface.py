@@ -15,8 +15,8 @@ from engine.formats.llb.graph import Excerpt, Graph, Range, SourceFile
 from engine.formats.llb.operations import Input, Platform, Source
 from engine.lib.errors import Reason, Rejected
 
-DOCKERFILE, DOCKERFILE_VERSION = "dockerfile.v0", "1.26.0"
-"""The frontend's name in requests, and the version of `docker/dockerfile` whose language it reads."""
+DOCKERFILE, DOCKERFILE_VERSION = "dockerfile.v0", "1.29.0"
+"""The frontend's name in requests, and the version of `docker/dockerfile` whose language it reads, with labs."""
 
 
 class Value(msgspec.Struct, frozen=True, kw_only=True):

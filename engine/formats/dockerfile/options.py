@@ -16,6 +16,15 @@ from engine.lib.gocompat.strconv import boolean
 from engine.lib.gocompat.text import csv_fields, quoted
 
 PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
+DISABLE_ONBUILD = "BUILDKIT_DISABLE_ONBUILD"
+BUILDER_ARGUMENTS = frozenset(
+    f"BUILDKIT_{name}"
+    for name in (
+        "ATTEST_PROVENANCE ATTEST_SBOM BUILD_NAME CACHE_MOUNT_NS CONTEXT_KEEP_GIT_DIR DISABLE_ONBUILD DOCKERFILE_CHECK "
+        "INLINE_CACHE MULTI_PLATFORM SANDBOX_HOSTNAME SBOM_SCAN_CONTEXT SBOM_SCAN_STAGE SYNTAX"
+    ).split()
+)
+"""The build arguments that the builder or its client acts on. Others that begin with `BUILDKIT_` get a warning."""
 _MODES = {"": "default", "default": "default", "pull": "pull", "local": "local"}
 _NETWORKS = {"": Network.SANDBOX, "sandbox": Network.SANDBOX, "none": Network.NONE, "host": Network.HOST}
 _ULIMITS = frozenset(

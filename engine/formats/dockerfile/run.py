@@ -113,9 +113,9 @@ def apply_run(context: InstructionContext, instruction: Run) -> None:
 
 
 def _name(context: InstructionContext, text: str, secrets: list[SecretVariable]) -> str:
-    """Variables are shown with their values, and secrets as stars; quotes are kept."""
+    """Variables are shown with their values, and secrets as stars; quotes and escapes are kept."""
     environment = {**context.state.environment, **{secret.name: "****" for secret in secrets}}
-    rules = Rules(escape=context.conversion.dockerfile.escape, raw_quotes=True, keep_unset=True)
+    rules = Rules(escape=context.conversion.dockerfile.escape, raw_quotes=True, raw_escapes=True, keep_unset=True)
     with suppress(DockerfileSyntaxError):  # the shell may support a syntax that this parser does not
         text = expand(text, environment, rules).text
     return context.name(text)

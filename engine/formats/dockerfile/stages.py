@@ -15,7 +15,7 @@ from engine.formats.dockerfile import platforms
 from engine.formats.dockerfile.contexts import SCRATCH, Contexts, NamedContext
 from engine.formats.dockerfile.image import ImageDraft
 from engine.formats.dockerfile.interface import ImageQuery, Question, Unresolved
-from engine.formats.dockerfile.options import Options
+from engine.formats.dockerfile.options import DISABLE_ONBUILD, Options
 from engine.formats.dockerfile.steps import LazyTree, Output, StepDraft, named
 from engine.formats.dockerfile.syntax import lint
 from engine.formats.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
@@ -38,6 +38,7 @@ from engine.formats.llb.graph import Metadata
 from engine.formats.llb.operations import Platform, Source
 from engine.lib.errors import Rejected
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.strconv import boolean
 from engine.lib.gocompat.text import nearest, quoted, suggestion
 
 _COMMON_IMAGES = "alpine busybox centos debian golang ubuntu fedora".split()
@@ -130,6 +131,25 @@ class StageState:
         """
         self.environment.pop(name, None)
         self.environment[name] = value
+
+    def unset_variable(self, name: str) -> None:
+        """Remove an environment variable, and the argument with that name."""
+        self.environment.pop(name, None)
+        self.image.environment.pop(name, None)
+        self.arguments.pop(name, None)
+
+    @property
+    def reset_keys(self) -> frozenset[str]:
+        return self.stage.reset if self.stage else frozenset()
+
+    def reset(self) -> None:
+        """Clear the settings of the base that `FROM --reset` names."""
+        if "env" in self.reset_keys:
+            for name in list(self.image.environment):
+                self.unset_variable(name)
+        if "workdir" in self.reset_keys:
+            self.has_directory = True  # It no longer depends on the base.
+        self.image.reset(self.reset_keys)
 
     def reachable(self) -> dict[StageState, None]:
         """Return this stage and all that it needs."""
@@ -383,6 +403,7 @@ class Conversion:
 
     def resolve(self, target: StageState, is_all: bool) -> Generator[Question, Any, dict[StageState, None]]:
         """Request base images until their ONBUILD triggers need nothing new. Return the stages to convert."""
+        skips_triggers = self._skips_triggers()
         while True:
             needed = dict.fromkeys(self.stages) if is_all else target.reachable()
             yield from self._resolve_bases(needed)
@@ -397,9 +418,17 @@ class Conversion:
                     )
                     state.has_triggers = True
                 state.image.triggers = ()
-                has_more = self._add_triggers(state, triggers) or has_more
+                if not skips_triggers and "onbuild" not in state.reset_keys:
+                    has_more = self._add_triggers(state, triggers) or has_more
             if not has_more:
                 return needed
+
+    def _skips_triggers(self) -> bool:
+        text = self.options.arguments.get(DISABLE_ONBUILD, self.globals.get(DISABLE_ONBUILD, ""))
+        try:
+            return bool(text) and boolean(text)
+        except ValueError:
+            raise DockerfileSyntaxError(f"invalid {DISABLE_ONBUILD} value: use 1 or 0") from None
 
     def _add_triggers(self, state: StageState, triggers: Sequence[str]) -> bool:
         """Return whether one of them reads another stage."""

@@ -70,18 +70,21 @@ def named(name: str, **description: str) -> Metadata:
 
 
 def owner(text: str) -> Owner | None:
-    """`user[:group]`, each a name or a number; None for "". Names are looked up in source 0."""
+    """`user[:group]`, each a name or a number; None for "". Names are looked up in source 0.
+
+    `user:` means the same as `user`, so the files get the user's own group.
+    """
     if not text:
         return None
-    user, colon, group = text.partition(":")
-    return Owner(user=_user(user), group=_user(group) if colon else None)
+    user, _, group = text.partition(":")
+    return Owner(user=_user(user), group=_user(group) if group else None)
 
 
 def _user(name: str) -> User:
     if name == "root":
         return User(by_id=0)
     bare = name[1:] if name[:1] in ("+", "-") else name
-    if bare.isascii() and bare.isdecimal() and len(bare) < 11 and int(name) < 1 << 31:
+    if bare.isascii() and bare.isdecimal() and len(bare) < 11 and int(name) < 0xFFFF_FFFF:
         return User(by_id=int(name) & 0xFFFF_FFFF)
     return User(by_name=NamedUser(name=name)) if name else User(by_id=0)
 

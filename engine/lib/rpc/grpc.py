@@ -118,11 +118,11 @@ class Call:
         """Return all values of a repeated metadata field."""
         return tuple(value for field, value in self._stream.headers if field == name)
 
-    def begin(self) -> None:
+    def begin(self, metadata: Headers = ()) -> None:
         """Send the headers before the first message, because some clients wait for them."""
         if not self.begun:
             self.begun = True
-            self._stream.send_headers(((":status", "200"), *_HEAD))
+            self._stream.send_headers(((":status", "200"), *_HEAD, *metadata))
 
     async def send(self, message: bytes) -> None:
         self.begin()

@@ -9,6 +9,7 @@ from tests.support.engine import Daemon, Engine
 from tests.support.servers.registry import find_plugins
 
 PLUGINS = Path(__file__).parents[3] / ".tools" / "usr" / "libexec" / "docker" / "cli-plugins"
+CURRENT = Path(__file__).parents[3] / ".tools" / "current" / "docker-buildx"
 
 
 def install_buildx(engine: Daemon) -> None:
@@ -20,6 +21,16 @@ def install_buildx(engine: Daemon) -> None:
             (plugins / name).symlink_to(path)
     if engine.cli("buildx", "version", check=False).returncode:
         pytest.skip("no docker buildx: run scripts/fetch-tools.sh")
+
+
+def install_current_buildx(engine: Daemon) -> None:
+    """Like `install_buildx`, with conda-forge's version, which has `history`, `debug` and `--allow device`."""
+    if not CURRENT.exists():
+        pytest.skip("needs the current buildx, which `make tools` fetches only with micromamba")
+    link = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins" / CURRENT.name
+    link.parent.mkdir(exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(CURRENT)
 
 
 def bake(engine: Engine, folder: Path, *targets: str) -> str:

@@ -1,7 +1,7 @@
 """Splits a joined line into keyword, flags and arguments. Each instruction has its own syntax."""
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -16,8 +16,8 @@ class Arguments(msgspec.Struct, frozen=True, kw_only=True):
     """The arguments of an instruction.
 
     Attributes:
-        values: The arguments. For ENV and LABEL in threes: name, value, and `=`, or "" for the old form. For ONBUILD
-            the inner keyword comes first.
+        values: The arguments. For ENV and LABEL in threes: name, value, and `=`, or "" for the old form; with
+            `--unset` they are only names. For ONBUILD the inner keyword comes first.
         is_json: They were written as a JSON array.
     """
 
@@ -25,12 +25,14 @@ class Arguments(msgspec.Struct, frozen=True, kw_only=True):
     is_json: bool = False
 
 
-def parse_arguments(keyword: str, text: str, escape: str) -> Arguments:
+def parse_arguments(keyword: str, flags: Sequence[str], text: str, escape: str) -> Arguments:
     """Parse the text after the flags. Raises DockerfileSyntaxError.
 
     An unknown instruction has no arguments, and instructions.py refuses it.
     """
     parser = _PARSERS.get(keyword.lower())
+    if keyword.lower() in ("env", "label") and any(flag.lower() in ("--unset", "--unset=true") for flag in flags):
+        parser = _names
     return parser(text, escape) if parser and text else Arguments()
 
 
@@ -198,10 +200,10 @@ def _inner(text: str, escape: str) -> Arguments:
 
     Another ONBUILD is refused later, so its own inner instruction is not read.
     """
-    keyword, _, rest = split_command(text, escape)
+    keyword, flags, rest = split_command(text, escape)
     if keyword.lower() == "onbuild":
         return Arguments(values=(keyword,))
-    inner = parse_arguments(keyword, rest, escape)
+    inner = parse_arguments(keyword, flags, rest, escape)
     return msgspec.structs.replace(inner, values=(keyword, *inner.values))
 
 

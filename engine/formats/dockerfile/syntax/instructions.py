@@ -19,6 +19,8 @@ from engine.lib.gocompat.duration import parse_duration
 from engine.lib.gocompat.text import SPACES, quoted, suggestion
 
 MILLISECOND_NS = 1_000_000
+RESET_KEYS = tuple("cmd entrypoint env expose healthcheck label onbuild shell stopsignal user volume workdir".split())
+"""The settings that `FROM --reset` can clear, named after the instructions that set them."""
 _STAGE_NAME = regexp.compile(r"[a-z][a-z0-9-_.]*")
 _ONBUILD = regexp.compile(r"(?i)^[\t\n\f\r ]*ONBUILD[\t\n\f\r ]*")
 
@@ -74,6 +76,12 @@ class Label(Instruction, frozen=True):
     """LABEL."""
 
     pairs: tuple[Pair, ...]
+
+
+class Unset(Instruction, frozen=True):
+    """ENV, LABEL or VOLUME with `--unset`. `names` are the variables, labels or paths to remove."""
+
+    names: tuple[str, ...]
 
 
 class Maintainer(Instruction, frozen=True):
@@ -188,11 +196,13 @@ class Stage(Instruction, frozen=True):
     Attributes:
         name: The stage's name, in lower case; "" without one.
         platform: The value of `--platform`, as written.
+        reset: The settings of the base that `--reset` clears, out of RESET_KEYS.
     """
 
     base: str
     name: str = ""
     platform: str = ""
+    reset: frozenset[str] = frozenset()
     description: str = ""
     instructions: tuple[Instruction, ...] = ()
 
@@ -337,16 +347,31 @@ def _from(line: Line, linter: Linter) -> Stage:
             )
     elif len(values) != 1:
         raise DockerfileSyntaxError("FROM requires either one or three arguments")
-    platform = _flags(line, platform=_TEXT).text("platform")
+    flags = _flags(line, platform=_TEXT, reset=_LIST)
+    reset = _reset_keys(flags.all("reset"))
     if name:
         _check_description("FROM", (name,), line, linter)
     description = _description(line.comments, name)
-    return Stage(line=line, base=values[0], name=name, platform=platform, description=description)
+    return Stage(
+        line=line, base=values[0], name=name, platform=flags.text("platform"), reset=reset, description=description
+    )
+
+
+def _reset_keys(values: Sequence[str]) -> frozenset[str]:
+    keys = [key for value in values for key in value.split(",")]
+    choices = ("all", *RESET_KEYS)
+    for key in keys:
+        if key not in choices:
+            hint = f" (did you mean {key.lower()}?)" if key.lower() in choices else suggestion(key, choices)
+            raise DockerfileSyntaxError(f"invalid FROM --reset value: {quoted(key)}{hint}")
+    return frozenset(RESET_KEYS if "all" in keys else keys)
 
 
 def _arg(line: Line, linter: Linter) -> Arg:
+    words = _required_arguments(line)
+    _flags(line)
     arguments = []
-    for word in _required_arguments(line):
+    for word in words:
         name, equals, value = word.partition("=")
         if equals and not name:
             raise DockerfileSyntaxError("ARG names can not be blank")
@@ -357,7 +382,6 @@ def _arg(line: Line, linter: Linter) -> Arg:
 
 
 def _pairs(line: Line) -> tuple[Pair, ...]:
-    _flags(line)
     values = _required_arguments(line)
     if any(not name for name in values[::3]):
         raise DockerfileSyntaxError(f"{line.keyword.upper()} names can not be blank")
@@ -365,11 +389,26 @@ def _pairs(line: Line) -> tuple[Pair, ...]:
     return tuple(Pair(name=name, value=value, is_legacy=not equals) for name, value, equals in threes)
 
 
-def _env(line: Line, linter: Linter) -> Env:
+def _unset(line: Line) -> Unset:
+    keyword = line.keyword.upper()
+    names = line.arguments.values
+    if not names:
+        raise DockerfileSyntaxError(f"{keyword} --unset requires at least one argument")
+    for name in names:
+        if "=" in name:
+            raise DockerfileSyntaxError(f"{keyword} --unset does not accept values: {name}")
+    return Unset(line=line, names=names)
+
+
+def _env(line: Line, linter: Linter) -> Env | Unset:
+    if _flags(line, unset=_SWITCH).switch("unset"):
+        return _unset(line)
     return Env(line=line, pairs=_pairs(line))
 
 
-def _label(line: Line, linter: Linter) -> Label:
+def _label(line: Line, linter: Linter) -> Label | Unset:
+    if _flags(line, unset=_SWITCH).switch("unset"):
+        return _unset(line)
     return Label(line=line, pairs=_pairs(line))
 
 
@@ -514,12 +553,12 @@ def _user(line: Line, linter: Linter) -> User:
     return User(line=line, name=name)
 
 
-def _volume(line: Line, linter: Linter) -> Volume:
+def _volume(line: Line, linter: Linter) -> Volume | Unset:
     paths = tuple(path.strip(SPACES) for path in _required_arguments(line))
-    _flags(line)
+    is_unset = _flags(line, unset=_SWITCH).switch("unset")
     if not all(paths):
         raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
-    return Volume(line=line, paths=paths)
+    return Unset(line=line, names=paths) if is_unset else Volume(line=line, paths=paths)
 
 
 def _workdir(line: Line, linter: Linter) -> Workdir:
@@ -529,7 +568,9 @@ def _workdir(line: Line, linter: Linter) -> Workdir:
 
 
 def _stop_signal(line: Line, linter: Linter) -> StopSignal:
-    return StopSignal(line=line, signal=_single_argument(line))
+    signal = _single_argument(line)
+    _flags(line)
+    return StopSignal(line=line, signal=signal)
 
 
 def _shell(line: Line, linter: Linter) -> Shell:

@@ -180,7 +180,7 @@ class _Parser:
         keyword, flags, rest = split_command(clean, self.escape)
         if clean != text and keyword.lower() == "run":
             raise DockerfileSyntaxError("string field contains invalid UTF-8")
-        arguments = parse_arguments(keyword, rest, self.escape)
+        arguments = parse_arguments(keyword, flags, rest, self.escape)
         inner = arguments.values[0] if keyword.lower() == "onbuild" and arguments.values else keyword
         heredocs: tuple[Heredoc, ...] = ()
         if inner.lower() in _WITH_HEREDOCS and not arguments.is_json and "<<" in clean:

@@ -126,8 +126,11 @@ class _Reader:
         self.position += 1 if character else 0
         return character
 
-    def until(self, stop: str, raw_escapes: bool) -> tuple[str, tuple[str, ...]]:
-        """Read up to and including the stop character, or to the end if it is ""."""
+    def until(self, stop: str, raw_escapes: bool, is_pattern: bool = False) -> tuple[str, tuple[str, ...]]:
+        """Read up to and including the stop character, or to the end if it is "".
+
+        In a pattern, an escape character between quotes is doubled, so that it matches itself.
+        """
         parts: list[str] = []
         words = _Words()
         while character := self.peek():
@@ -137,8 +140,13 @@ class _Reader:
             if character == "$":
                 part = self._variable(raw_escapes)
                 words.add(part)
-            elif character in "'\"" and not self.rules.no_quotes:
-                part = self._single_quoted() if character == "'" else self._double_quoted(raw_escapes)
+            elif character == "'" and not self.rules.no_quotes:
+                part = self._single_quoted()
+                if is_pattern:
+                    part = part.replace(self.rules.escape, 2 * self.rules.escape)
+                words.add_quoted(part)
+            elif character == '"' and not self.rules.no_quotes:
+                part = self._double_quoted(raw_escapes, is_pattern)
                 words.add_quoted(part)
             elif character == self.rules.escape:
                 self.position += 1
@@ -174,7 +182,7 @@ class _Reader:
         self.position = end + 1
         return self.text[start : end + 1] if self.rules.raw_quotes else self.text[start + 1 : end]
 
-    def _double_quoted(self, raw_escapes: bool) -> str:
+    def _double_quoted(self, raw_escapes: bool, is_pattern: bool) -> str:
         """Read up to the next double quote.
 
         Variables are replaced, and `"`, `$` and the escape character can be escaped.
@@ -191,12 +199,11 @@ class _Reader:
             elif character == self.rules.escape:
                 self.position += 1
                 following = self.peek()
-                if raw_escapes:
-                    parts.append(character)
                 if following and following in ('"', "$", self.rules.escape):
-                    parts.append(self.next())
+                    parts.append(character + self.next() if raw_escapes else self.next())
                 elif following:
-                    parts.append(character)
+                    is_doubled = raw_escapes and (is_pattern or not self.rules.raw_quotes)
+                    parts.append(2 * character if is_doubled else character)
             else:
                 parts.append(self._match(self._quoted_literal))
         raise DockerfileSyntaxError("unexpected end of statement while looking for matching double-quote")
@@ -251,28 +258,30 @@ class _Reader:
             full_operator += operator
         if not operator or operator not in "+-?#%" or (len(full_operator) > 1 and operator in "#%"):
             raise DockerfileSyntaxError(f"unsupported modifier ({full_operator or chr(0xFFFD)}) in substitution")
-        word = self._operand("}", raw_escapes=operator in "#%", missing="syntax error: missing '}'")
+        is_pattern = operator in "#%"
+        word = self._operand("}", raw_escapes=is_pattern, is_pattern=is_pattern)
         value = self._get(name)
         if value is None and self.rules.keep_unset:
             return f"${{{name}{full_operator}{word}}}"
-        if operator in "#%":
+        if is_pattern:
             return _trimmed(value or "", operator, word)
         return _apply_default(name, value, full_operator, word)
 
-    def _operand(self, stop: str, raw_escapes: bool, missing: str) -> str:
+    def _operand(self, stop: str, *, raw_escapes: bool, is_pattern: bool) -> str:
         try:
-            return self.until(stop, raw_escapes)[0]
+            return self.until(stop, raw_escapes, is_pattern)[0]
         except DockerfileSyntaxError:
             if not self.peek():
-                raise DockerfileSyntaxError(missing) from None
+                missing = "'}'" if stop == "}" else "'/' in ${}"
+                raise DockerfileSyntaxError(f"syntax error: missing {missing}") from None
             raise
 
     def _replaced(self, name: str) -> str:
         """`${a/pattern/text}` replaces the first match, `${a//pattern/text}` all."""
         replace_all = self.peek() == "/"
         self.position += replace_all
-        pattern = self._operand("/", raw_escapes=True, missing="syntax error: missing '/' in ${}")
-        replacement = self._operand("}", raw_escapes=True, missing="syntax error: missing '}'")
+        pattern = self._operand("/", raw_escapes=True, is_pattern=True)
+        replacement = self._operand("}", raw_escapes=True, is_pattern=False)
         value = self._get(name)
         if value is None and self.rules.keep_unset:
             return f"${{{name}/{pattern}/{replacement}}}"

@@ -124,8 +124,8 @@ def test_each_platform_has_a_graph() -> None:
 
 
 def test_another_frontend_is_left_to_the_engine() -> None:
-    """`# syntax=docker/dockerfile` selects this frontend, with any tag."""
-    assert isinstance(build_text("# syntax=docker/dockerfile:1.99\nFROM scratch\n").outcome, Outcome)
+    """`# syntax=docker/dockerfile` selects this frontend, up to its own version."""
+    assert isinstance(build_text("# syntax=docker/dockerfile:1.4\nFROM scratch\n").outcome, Outcome)
     other = build_text("# syntax=example.org/mine:2 extra\nANYTHING\n").outcome
     assert isinstance(other, ExternalFrontend)
     assert (other.image, other.options["cmdline"]) == ("example.org/mine:2", "example.org/mine:2 extra")
