@@ -30,9 +30,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         key: The cache key; "" if the contents themselves enter the keys of other steps, as for a build context.
         run: See `Step.run`.
         plain_key: For a step, its key without the runs of its inputs.
-        deferred: Provides the files of a step from an imported cache, or of an image that is still in its registry.
+        deferred: Provides the files of a step from an imported cache, or of a source that was not fetched yet.
         deferred_outputs: Provide single outputs instead of `deferred`, because the cache has only their files.
         is_volatile: Its files differ each time, so the key also stands for any subset of them.
+        pinned_as: For a source whose checksum or commit fixes its files, and which needs no credentials, a digest of
+            its URL and attributes. Such a source is deferred.
     """
 
     outputs: tuple[Tree, ...]
@@ -42,6 +44,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     deferred: Deferred | None = None
     deferred_outputs: Mapping[int, Deferred] = {}
     is_volatile: bool = False
+    pinned_as: str = ""
 
     async def tree(self, output: int) -> Tree:
         """Return an output, whose files then exist.
@@ -59,7 +62,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Deferred:
-    """The files of a step or of an image, which are made or fetched when they are first needed."""
+    """The files of a step or of a source, which are made or fetched when they are first needed."""
 
     def __init__(self, make: Callable[[], Awaitable[Result]]) -> None:
         self._make = make
@@ -113,6 +116,7 @@ class Pin(msgspec.Struct, frozen=True, kw_only=True):
         changed_at: Unix time in ns; 0 if unknown.
         commit: Set for a git repository.
         filename: Set for a download.
+        had_credentials: It was fetched with a secret or an ssh agent.
     """
 
     vertex: Vertex
@@ -120,3 +124,4 @@ class Pin(msgspec.Struct, frozen=True, kw_only=True):
     changed_at: int = 0
     commit: Commit | None = None
     filename: str = ""
+    had_credentials: bool = False

@@ -38,6 +38,8 @@ class KeptStep(msgspec.Struct, frozen=True, kw_only=True):
 
 REFRESHES_MAX = 10_000
 """The times of so many refreshed steps are remembered. The results that they outdate are discarded long before."""
+PINNED_INPUTS_MAX = 32
+"""The limit for one result. Each commit of a repository that has the same files adds an entry."""
 
 
 class _BuiltImage(msgspec.Struct, frozen=True):
@@ -62,6 +64,7 @@ class Steps:
         """Oldest first, so each comes after those on which it lies."""
         self._by_key: dict[str, list[str]] = {}
         self._by_part: dict[str, str] = {}
+        self._by_pinned_input: dict[str, set[str]] = {}
         self._of_build: dict[str, dict[str, bool]] = {}
         """The results of each build in progress, and whether it has made them because of `--no-cache`."""
         self._of_image: dict[str, _BuiltImage] = {}
@@ -96,7 +99,11 @@ class Steps:
         if not event.found:
             self._put(KeptStep(step=step, created_at=event.at, used_at=event.at))
         elif (before := self._results.get(step.result_id)) is not None:
-            self._results[step.result_id] = replace(before, used_at=event.at, uses=before.uses + 1)
+            latest = list({**before.step.pinned_inputs, **step.pinned_inputs}.items())[-PINNED_INPUTS_MAX:]
+            used = replace(before.step, pinned_inputs=dict(latest))
+            self._results[step.result_id] = replace(before, step=used, used_at=event.at, uses=before.uses + 1)
+            self._forget_pinned_inputs(before.step)
+            self._index_pinned_inputs(used)
         if step.not_before:
             self._note_refresh(step.refresh_key, step.not_before, event.at)
 
@@ -125,6 +132,17 @@ class Steps:
         self._results[result_id] = kept
         self._by_key.setdefault(kept.step.key, []).append(result_id)
         self._by_part |= dict.fromkeys(kept.step.parts, result_id)
+        self._index_pinned_inputs(kept.step)
+
+    def _index_pinned_inputs(self, step: Step) -> None:
+        for name in step.pinned_inputs:
+            self._by_pinned_input.setdefault(name, set()).add(step.result_id)
+
+    def _forget_pinned_inputs(self, step: Step) -> None:
+        for name in step.pinned_inputs:
+            self._by_pinned_input[name].remove(step.result_id)
+            if not self._by_pinned_input[name]:
+                del self._by_pinned_input[name]
 
     def _discard(self, parts: set[str]) -> None:
         for step in [kept.step for kept in self._results.values()]:
@@ -139,6 +157,12 @@ class Steps:
             del self._by_key[step.key]
         for part in step.parts:
             self._by_part.pop(part, None)
+        self._forget_pinned_inputs(step)
+
+    def pinned_input(self, name: str) -> str | None:
+        """Return an entry of `Step.pinned_inputs` from any result that has it."""
+        result_ids = self._by_pinned_input.get(name)
+        return self._results[min(result_ids)].step.pinned_inputs[name] if result_ids else None
 
     def of_key(self, key: str) -> list[Step]:
         """Return the results with a key, in the order in which the engine got them."""
@@ -213,6 +237,7 @@ class Steps:
     def reset(self) -> None:
         for index in (self._results, self._by_key, self._by_part, self._of_build, self._of_image, self._refreshed_at):
             index.clear()
+        self._by_pinned_input.clear()
 
 
 def _snapshots_of(step: Step) -> set[str]:

@@ -46,6 +46,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         ignores_cache: The step ran because of `--no-cache`.
         settings: A short checksum of each environment variable and setting of the step's process. It is used to tell
             later which of them has changed.
+        pinned_inputs: Those of `inputs` that come from a source with a checksum or a commit, by a digest of that source
+            and of the paths that were read. With them, a later build knows the key without fetching the source.
     """
 
     key: str
@@ -64,6 +66,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     is_imported: bool = False
     ignores_cache: bool = False
     settings: Mapping[str, str] = {}
+    pinned_inputs: Mapping[str, str] = {}
 
     @property
     def result_id(self) -> str:

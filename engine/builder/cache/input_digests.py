@@ -1,6 +1,9 @@
 """Computes the share of each input in a step's cache key.
 
 That is the digest of the files that the step reads (COPY), or else the identity of the whole input (RUN).
+
+The files of a source with a checksum or a commit never change. Their digest is kept with the step, in the engine's
+cache and in exported ones, so such a source is fetched only if a step on it has to run.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -9,12 +12,14 @@ from itertools import takewhile
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.results import Pin, Result
 from engine.builder.session.sessions import list_attribute
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
+from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import Vertex, digest_of
 from engine.formats.llb.ignore import Matcher
 from engine.formats.llb.keys import Reading, Selection, identity, selections_by_input
@@ -38,10 +43,16 @@ def announce_readings(build: Build, vertices: Iterable[Vertex]) -> None:
             build.selections.setdefault(vertex.inputs[index], set()).update(selections)
 
 
+def pinned_name(result: Result, reading: Reading) -> str:
+    """Return the name under which caches keep the digest of what a step reads from a pinned source."""
+    return digest_of(msgspec.json.encode((result.pinned_as, reading.selections)))
+
+
 class InputDigests:
     """Computes the digests of inputs, and remembers the recent ones."""
 
-    def __init__(self, trees: BuildTrees) -> None:
+    def __init__(self, trees: BuildTrees, store: StateStore) -> None:
+        self._store = store
         self._trees = trees
         self._digests = Cache[tuple[Tree, Selection], str](CACHED_BYTES_MAX)
         """The digests in recently read trees. The snapshots of a tree never change, so an unchanged context is not read
@@ -58,13 +69,23 @@ class InputDigests:
             reading: What the step reads of the input.
             result: The input's result.
             edge: The input's vertex and output number.
-            file_digests: Receives the digests of files that another step has made. An exported cache lists them, so
-                that its importer knows the key without these files.
+            file_digests: Receives the digests of files that another step has made, or that a pinned source has. An
+                exported cache lists them, so that its importer knows the key without these files.
 
         Raises:
             DriverError: A selected file is missing or cannot be read.
         """
         output = edge.index
+        if result.pinned_as and result.deferred:
+            name = pinned_name(result, reading)
+            known = self._store.views.steps.pinned_input(name) or _imported_digest(build, edge, name)
+            if known is None:
+                fetched = await result.deferred.get()
+                known = await self.digest(build, reading, replace(fetched, pinned_as=""), edge, file_digests)
+                if not fetched.pinned_as:  # Another build has had credentials for it.
+                    return known
+            file_digests[name] = known
+            return known
         if not result.key:
             return await self._digest_files(build, result, edge, reading.selections or (EVERYTHING,))
         result_identity = identity(result.key, output, result.run)
@@ -73,8 +94,7 @@ class InputDigests:
         name = digest_of(msgspec.json.encode((result_identity, reading.selections)))
         if result.is_volatile:
             return name
-        importers = build.builds_with(Digest(edge.digest)) if result.deferred else ()
-        imported = next((other.imports.readings[name] for other in importers if name in other.imports.readings), None)
+        imported = _imported_digest(build, edge, name) if result.deferred else None
         file_digests[name] = (
             await self._digest_files(build, result, edge, reading.selections) if imported is None else imported
         )
@@ -128,6 +148,11 @@ class InputDigests:
         for files, digest in digests.items():
             self._digests.add((tree, files), digest)
         return digests
+
+
+def _imported_digest(build: Build, edge: Input, name: str) -> str | None:
+    importers = build.builds_with(Digest(edge.digest))
+    return next((other.imports.readings[name] for other in importers if name in other.imports.readings), None)
 
 
 def _is_pattern(selection: Selection) -> bool:

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from engine.aggregates.builder.build import Step
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
-from engine.builder.cache.input_digests import InputDigests
+from engine.builder.cache.input_digests import InputDigests, pinned_name
 from engine.builder.cache.lookahead import CachedResult, Lookahead
 from engine.builder.documents.cache_format import CachedStep
 from engine.builder.documents.redaction import shortened, without_arguments
@@ -62,7 +62,7 @@ class StepCache:
     def __init__(self, store: StateStore, trees: BuildTrees) -> None:
         self._store = store
         self._trees = trees
-        self._input_digests = InputDigests(trees)
+        self._input_digests = InputDigests(trees, store)
         self._lookaheads = KeyedLocks()
 
     async def describe(self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]) -> SolvedStep:
@@ -95,6 +95,7 @@ class StepCache:
         if build.settings.network and is_process:
             input_digests.append(f"network {build.settings.network}")
         metadata = graph.metadata.get(vertex.digest)
+        pinned = (pinned_name(*read) for read in zip(inputs, step_recipe.readings, strict=True) if read[0].pinned_as)
         step = Step(
             key=Ingredients(operation=step_recipe.operation, inputs=tuple(input_digests)).key,
             name=shortened(without_arguments(graph.name(vertex.digest), build.options)),
@@ -107,6 +108,7 @@ class StepCache:
             refresh_key=plain_key if is_process else "",
             ignores_cache=metadata is not None and metadata.ignore_cache,
             settings=settings(vertex),
+            pinned_inputs={name: file_digests[name] for name in pinned if name in file_digests},
         )
         return SolvedStep(step=step, readings=file_digests, plain_key=plain_key)
 
@@ -229,7 +231,8 @@ class StepCache:
         """Return the engine's own copy of the result with the step's key and run, if it has one."""
         for local in self._recorded(step.key):
             if local.made_at and local.run == step.run and await self._hold(build, local):
-                return replace(local, name=step.name, not_before=step.not_before, ignores_cache=False)
+                local = replace(local, name=step.name, pinned_inputs=step.pinned_inputs)
+                return replace(local, not_before=step.not_before, ignores_cache=False)
         return None
 
     async def _hold(self, build: Build, step: Step) -> bool:

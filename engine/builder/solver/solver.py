@@ -308,16 +308,16 @@ class Solver:
     async def _source(self, pending: _PendingStep) -> Result:
         """Fetch a source. If its files come later, its vertex is shown again then, and gets their errors."""
         result = await self._sources.fetch(pending.vertex, pending.build)
-        if (layers := result.deferred) is None:
+        if (files := result.deferred) is None:
             return result
 
-        async def fetch_layers() -> Result:
+        async def fetch_files() -> Result:
             with self._reporting_progress(pending) as started:
-                fetched = await layers.get()
+                fetched = await files.get()
             pending.build.progress.show(replace(started, completed_at=self._store.clock.now_ns()))
             return fetched
 
-        deferred = Deferred(fetch_layers)
+        deferred = Deferred(fetch_files)
         pending.build.bases.deferred_layers.update(dict.fromkeys(result.outputs[0][-1:], deferred))
         return replace(result, deferred=deferred)
 

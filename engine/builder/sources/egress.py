@@ -4,6 +4,7 @@ import ipaddress
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
 
 import trio
 
@@ -22,6 +23,8 @@ from engine.builder.build import Build
 from engine.drivers.interfaces.egress import EgressFilter, Guard
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind
+
+_PORTS = {"http": 80, "https": 443}
 
 
 class CountingGuard:
@@ -84,6 +87,19 @@ class CountingGuard:
     def _refusal(self, target: str, reason: str = "") -> DriverError:
         self._count(target)
         return DriverError("download", f"builder.egress does not allow {target}{reason}", kind=ErrorKind.FORBIDDEN)
+
+
+async def would_admit(egress: EgressFilter, egress_list: str, url: str) -> bool:
+    """Whether the list lets the engine connect to a URL's server. Nothing is sent to it, and nothing is recorded."""
+    if not egress_list:
+        return True
+    try:
+        parts = urlsplit(url)
+        port = parts.port or _PORTS.get(parts.scheme, 0)
+        await CountingGuard(parse_policy((egress_list,)), egress).admit(parts.hostname or "", port, is_proxied=False)
+    except ValueError, DriverError:
+        return False
+    return parts.scheme in _PORTS
 
 
 @asynccontextmanager

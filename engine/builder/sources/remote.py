@@ -1,13 +1,15 @@
 """Remote sources of builds: files behind URLs, git repositories, and archives that a client uploads.
 
-The keys of steps depend on the contents, so each build asks the server. A download is kept, and used again if its ETag
-or `--checksum` is the same. Source: moby/buildkit source/http/source.go, source/git/source.go, session/upload.
+The keys of steps depend on the contents, so each build asks the server, unless a checksum or a commit pins the source.
+A download is kept, and used again if its ETag or `--checksum` is the same. Source: moby/buildkit
+source/http/source.go, source/git/source.go, session/upload.
 """
 
 import base64
 import unicodedata
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from urllib.parse import unquote, urlsplit
 
 from msgspec.structs import replace
@@ -18,7 +20,7 @@ from engine.builder.session.sessions import Sessions
 from engine.builder.session.source_cache import CachedSource, SourceCache
 from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.interfaces.egress import Guard
-from engine.drivers.interfaces.registry import Registry, WebContent, WebRequest, WebStatusError
+from engine.drivers.interfaces.registry import Registry, WebConnectError, WebContent, WebRequest, WebStatusError
 from engine.drivers.interfaces.repositories import Checkout, Repositories, Repository
 from engine.formats.llb.graph import Vertex, digest_of
 from engine.formats.llb.keys import Key
@@ -26,11 +28,16 @@ from engine.formats.llb.operations import NONE, Copy, FileAction, Source
 from engine.lib.clock import SECOND_NS
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.gocompat import regexp
 from engine.lib.printable import without_credentials
+from engine.lib.retries import retried
+from engine.version import BUILDKIT_RELEASE
 
 UPLOADS = "buildkit-session"
 """The host in URLs that refer to the client."""
-USER_AGENT = "buildkit/v0.13 ishmael"
+USER_AGENT = f"buildkit/v{BUILDKIT_RELEASE} ishmael"
+_GIT = "git://"
+_COMMIT = regexp.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _HEADER = "http.header."
 _DEFAULT_MODE = 0o600
 
@@ -54,25 +61,40 @@ class RemoteSources:
         self._repositories = repositories
         self._entropy = entropy
 
+    async def is_anonymous(self, build: Build, vertex: Vertex) -> bool:
+        """Whether a source would be fetched without a password, a secret or an ssh agent."""
+        source = vertex.operation
+        assert isinstance(source, Source), "only sources are fetched"
+        url = url_of(source)
+        parts = urlsplit(url)
+        if parts.scheme not in ("http", "https", "git") or "@" in parts.netloc or parts.hostname == UPLOADS:
+            return False
+        if source.identifier.startswith(_GIT):
+            is_private = await self._git_authorization(build, vertex, url, source.attributes)
+            return not (is_private or source.attributes.get("git.mountsshsock"))
+        return not await self._web_authorization(build, vertex, url, source.attributes.get("http.authheadersecret", ""))
+
     # -- URLs ----------------------------------------------------------------------------------------------------------
 
     async def fetch_url(self, build: Build, vertex: Vertex, guard: Guard | None) -> tuple[Result, Pin]:
         """Return a tree with one file. Raises DriverError, also if the content does not match `--checksum`."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        url = _checked_url(source.identifier)
+        url = url_of(source)
         attributes = source.attributes
+        headers: Mapping[str, str] = {}
         if urlsplit(url).hostname == UPLOADS:
             async with aclosing(self._sessions.uploaded(build, vertex.digest, urlsplit(url).path)) as chunks:
                 file = await self._save(build, source, WebContent(size=0, chunks=chunks))
         else:
-            file = await self._download(build, source, await self._headers(build, vertex, url, attributes), guard)
+            headers = await self._headers(build, vertex, url, attributes)
+            file = await self._download(build, source, headers, guard)
         expected = attributes.get("http.checksum", "")
         if expected and file.digest != expected:
             message = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
             raise DriverError("download", message, kind=ErrorKind.INVALID)
         pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at, filename=file.filename)
-        return Result(outputs=((file.snapshot,),)), pin
+        return Result(outputs=((file.snapshot,),)), replace(pin, had_credentials="Authorization" in headers)
 
     async def _download(
         self, build: Build, source: Source, headers: Mapping[str, str], guard: Guard | None
@@ -89,23 +111,28 @@ class RemoteSources:
                     if head.is_unchanged or head.etag == last.etag:
                         return last
         try:
-            async with self._registry.download(source.identifier, headers, WebRequest(guard=guard)) as content:
-                if not content.is_unchanged:
-                    file = await self._save(build, source, content)
-                elif last is not None and last.etag:
-                    return last
-                else:
-                    raise DriverError("download", "invalid not-modified ETag", kind=ErrorKind.INVALID)
+            file = await retried(partial(self._get, build, source, headers, guard), may_pass=_may_pass)
         except WebStatusError as error:
             if build.settings.is_classic:
                 raise
             url = without_credentials(source.identifier)
             message = f"failed to download {url}: invalid response status {error.status}"
             raise DriverError("download", message, kind=error.kind) from error
+        if file is None:
+            if last is None or not last.etag:
+                raise DriverError("download", "invalid not-modified ETag", kind=ErrorKind.INVALID)
+            return last
         if file.etag or file.digest == source.attributes.get("http.checksum"):
             build.temporary.remove(file.snapshot)
             self._source_cache.keep(build, key, file)
         return file
+
+    async def _get(
+        self, build: Build, source: Source, headers: Mapping[str, str], guard: Guard | None
+    ) -> CachedSource | None:
+        """Make one attempt to download a file. Return None if the server says that it is unchanged."""
+        async with self._registry.download(source.identifier, headers, WebRequest(guard=guard)) as content:
+            return None if content.is_unchanged else await self._save(build, source, content)
 
     async def _save(self, build: Build, source: Source, content: WebContent) -> CachedSource:
         attributes = source.attributes
@@ -157,12 +184,11 @@ class RemoteSources:
         """Return a repository's files, or those in one of its folders (`#reference:folder`)."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        name = source.identifier.removeprefix("git://")
         attributes = source.attributes
-        reference, _, folder = name.partition("#")[2].partition(":")
+        reference, folder = _fragment(source)
         # The reference may have moved since the client has seen it.
         pinned_commit = attributes.get("git.checksum", "") if attributes.get("git.fetchbycommit") == "true" else ""
-        url = _checked_url(attributes.get("git.fullurl") or f"https://{name.partition('#')[0]}")
+        url = url_of(source)
         checkout = Checkout(
             reference=pinned_commit or reference,
             pinned_reference=reference if pinned_commit not in ("", reference) else "",
@@ -180,8 +206,13 @@ class RemoteSources:
             )
             async with self._trees.populate(snapshot) as directory:
                 commit = await self._repositories.check_out(repository, checkout, directory)
-        digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
-        pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * SECOND_NS, commit=commit)
+        pin = Pin(
+            vertex=vertex,
+            digest=_commit_digest(commit.id),
+            changed_at=commit.time_s * SECOND_NS,
+            commit=commit,
+            had_credentials=bool(authorization or agent),
+        )
         if folder.strip("/"):
             return await self._folder(build, snapshot, folder), pin
         if not checkout.keep_git:
@@ -225,8 +256,34 @@ class RemoteSources:
                 yield secrets.path("agent")
 
 
-def _checked_url(url: str) -> str:
-    """Return a URL. Raises DriverError(INVALID) if it cannot be split."""
+def pinned_digest(source: Source) -> str:
+    """Return the checksum or the whole commit id that fixes a source's files, as `algorithm:hex`; else ""."""
+    if not source.identifier.startswith(_GIT):
+        return source.attributes.get("http.checksum", "")
+    commits = filter(_COMMIT.fullmatch, (_fragment(source)[0], source.attributes.get("git.checksum", "")))
+    return next(map(_commit_digest, commits), "")
+
+
+def _fragment(source: Source) -> tuple[str, str]:
+    """Return the reference and the folder in `#reference:folder`."""
+    reference, _, folder = source.identifier.partition("#")[2].partition(":")
+    return reference, folder
+
+
+def _commit_digest(commit_id: str) -> str:
+    return f"{'sha1' if len(commit_id) == 40 else 'sha256'}:{commit_id}"
+
+
+def _may_pass(error: DriverError) -> bool:
+    # As for a registry, a server that cannot be reached at all fails the build at once.
+    return error.retriable and not isinstance(error, WebConnectError)
+
+
+def url_of(source: Source) -> str:
+    """Return the URL of a download or a repository. Raises DriverError(INVALID) if it cannot be split."""
+    url = source.identifier
+    if url.startswith(_GIT):
+        url = source.attributes.get("git.fullurl") or f"https://{url.removeprefix(_GIT).partition('#')[0]}"
     try:
         urlsplit(url)
     except ValueError as error:

@@ -1,7 +1,7 @@
 """Fetches the sources of a graph: images itself, the other kinds through sessions.py and remote.py.
 
 The key of a source depends only on its contents: an image's layers, or files. An image's configuration names its
-layers, so those of a registry are fetched only when their files are needed.
+layers, so those of a registry are fetched only when their files are needed. So is a URL with a checksum, or a commit.
 """
 
 from collections.abc import Iterable
@@ -26,9 +26,9 @@ from engine.builder.progress import VertexProgress
 from engine.builder.results import Deferred, ImportedStep, Pin, Result
 from engine.builder.session.policy_sessions import allowed_source, check_meta_request, remote_meta
 from engine.builder.session.sessions import Sessions, list_attribute
-from engine.builder.sources.egress import guarding
+from engine.builder.sources.egress import guarding, would_admit
 from engine.builder.sources.ignore_files import encoding_error
-from engine.builder.sources.remote import RemoteSources
+from engine.builder.sources.remote import RemoteSources, pinned_digest, url_of
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
 from engine.eventlog.store import StateStore
@@ -42,7 +42,7 @@ from engine.formats.llb.operations import Platform as WirePlatform
 from engine.formats.llb.source_policy import NotAnImageError
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.gocompat import regexp
-from engine.lib.printable import without_credentials
+from engine.lib.printable import without_credentials, without_url_secrets
 from engine.lib.retries import reporting_retries_to
 from engine.lib.rpc.messages import to_value
 from engine.lib.rpc.proto import buildkit_pb2 as pb
@@ -109,12 +109,34 @@ class Sources:
         if kind == LOCAL and name in build.contexts:
             return await self._from_request(build.contexts[name], source, build)
         if kind in REMOTE:
-            result, pin = await self._download(vertex, build)
-            build.pins[vertex.digest] = replace(pin, vertex=vertex)
-            return result
+            return await self._from_server(vertex, source, build)
         if kind == LOCAL:
             return await self._from_client(name, source, build, vertex)
         raise Rejected(Reason.NOT_IMPLEMENTED, f"sources of the kind {kind}:// are not supported")
+
+    async def _from_server(self, vertex: Vertex, source: Source, build: Build) -> Result:
+        """Fetch a repository or a URL; a pinned one only when its files are needed.
+
+        One that the client has credentials for is fetched at once, because only its server can say whether they are
+        valid. So is one that `builder.egress` forbids, which then fails whatever the cache has.
+        """
+        digest = "" if build.settings.is_classic else pinned_digest(source)
+        is_deferred = (
+            bool(digest)
+            and await self._remote.is_anonymous(build, vertex)
+            and await would_admit(self._drivers.egress, self._egress_list, url_of(source))
+        )
+        pinned_as = make_vertex(_without_credentials(source)).digest if is_deferred else ""
+
+        async def fetch() -> Result:
+            result, pin = await self._download(vertex, build)
+            build.pins[vertex.digest] = replace(pin, vertex=vertex)
+            return replace(result, pinned_as="" if pin.had_credentials else pinned_as)
+
+        if not is_deferred:
+            return await fetch()
+        build.pins[vertex.digest] = Pin(vertex=vertex, digest=digest)
+        return Result(outputs=((),), deferred=Deferred(fetch), pinned_as=pinned_as)
 
     async def _from_client(self, name: str, source: Source, build: Build, vertex: Vertex) -> Result:
         """Receive a folder, unless the build has an ignore file that cannot work.
@@ -162,14 +184,15 @@ class Sources:
         """Fetch a repository or a URL, once for all builds of a command."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
-        key = make_vertex(replace(source, attributes=attributes)).digest
+        key = make_vertex(_without_credentials(source)).digest
         downloads = build.command.downloads
         async with build.command.download_locks.hold(key):
             if key not in downloads:
                 fetch = self._remote.check_out if source.identifier.startswith("git://") else self._remote.fetch_url
+                progress = VertexProgress(build.progress, vertex.digest, self._store.clock)
                 async with guarding(self._store, self._drivers.egress, self._egress_list, build, key) as guard:
-                    downloads[key] = await fetch(build, vertex, guard)
+                    with reporting_retries_to(partial(_show_retry, progress)):
+                        downloads[key] = await fetch(build, vertex, guard)
         return downloads[key]
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
@@ -373,13 +396,8 @@ class Sources:
             stays_packed=any(other.imports.results for other in build.command.builds),
         )
 
-        async def show_retry(reason: str, delay_s: float) -> bool:
-            progress.write(2, f"{retry_text(reason, delay_s)}\n".encode())
-            await trio.lowlevel.checkpoint()
-            return True
-
         try:
-            with reporting_retries_to(show_retry):
+            with reporting_retries_to(partial(_show_retry, progress)):
                 if build.settings.is_classic:
                     state = self._pulled(await self._images.pull(request, progress.transfer, build.cause), request)
                     return state, _digest_in(self._store.views.images, state, reference)
@@ -418,6 +436,17 @@ def layout_of(source: Source) -> tuple[str, str] | None:
     if not source.identifier.startswith(f"{LAYOUT}://"):
         return None
     return source.attributes.get("oci.session", ""), source.attributes.get("oci.store", "")
+
+
+def _without_credentials(source: Source) -> Source:
+    attributes = {name: value for name, value in source.attributes.items() if name not in _GIT_CREDENTIALS}
+    return replace(source, attributes=attributes)
+
+
+async def _show_retry(progress: VertexProgress, reason: str, delay_s: float) -> bool:
+    progress.note(retry_text(without_url_secrets(reason), delay_s))
+    await trio.lowlevel.checkpoint()
+    return True
 
 
 def _record_layers(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...]) -> None:

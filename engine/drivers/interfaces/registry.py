@@ -73,6 +73,10 @@ class WebContent(msgspec.Struct, frozen=True, kw_only=True):
     is_unchanged: bool = False
 
 
+class WebConnectError(DriverError):
+    """No connection to a web server could be made, as opposed to one that has broken."""
+
+
 class WebStatusError(DriverError):
     """A web server has answered with the status of an error."""
 

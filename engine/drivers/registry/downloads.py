@@ -12,7 +12,7 @@ from email.utils import parsedate_to_datetime
 import httpx
 import trio
 
-from engine.drivers.interfaces.registry import GET, WebContent, WebRequest, WebStatusError
+from engine.drivers.interfaces.registry import GET, WebConnectError, WebContent, WebRequest, WebStatusError
 from engine.drivers.registry.errors import RETRIABLE_STATUS, retry_after_s, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, Transport, bounded, url_of
 from engine.lib.errors import DriverError, ErrorKind
@@ -49,6 +49,9 @@ async def download(
                 filename=_filename(response),
                 is_unchanged=response.status_code == httpx.codes.NOT_MODIFIED,
             )
+    except (httpx.ConnectError, httpx.ConnectTimeout) as error:
+        failure = unreachable(error, url, "download")
+        raise WebConnectError("download", failure.message, kind=failure.kind, retriable=failure.retriable) from error
     except httpx.TransportError as error:
         raise unreachable(error, url, "download") from error
 

@@ -26,7 +26,7 @@ class Project:
         copies = {path: FileAction(input=-1, secondary_input=0, copy=Copy(src=path, dest="/")) for path in paths}
         self._steps = {path: vertex(File(actions=(action,)), (CONTEXT,)) for path, action in copies.items()}
         self._build: Any = SimpleNamespace(build_id="build", selections={}, pins={})
-        self._readings = InputDigests(self)  # type: ignore[arg-type]
+        self._readings = InputDigests(self, None)  # type: ignore[arg-type]
         announce_readings(self._build, self._steps.values())
 
     async def digests(self, tree: object, selections: Sequence[Selection]) -> list[str]:
