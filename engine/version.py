@@ -52,7 +52,3 @@ def parse_min_api_version(text: str) -> ApiVersion:
     if version > API_VERSION_MAX:
         raise ValueError(f"maximum supported API version is {format_api_version(API_VERSION_MAX)}: {text}")
     return version
-
-
-BUILDKIT_RELEASE = "0.35"
-"""The release of BuildKit that the builder follows."""

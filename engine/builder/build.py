@@ -148,6 +148,8 @@ class Build:
         """Steps from the cache that are not in the log yet, by vertex."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
+        self.changed_in: dict[Digest, ChangedFiles] = {}
+        """The changed files of each of its contexts, by vertex."""
         self.bases = Bases()
         self.vertices: dict[Digest, Future[Result]] = {}
         self.vertex_count = 0
@@ -184,6 +186,8 @@ class Build:
         self.packed: dict[tuple[str, int | None], VerifiedLayer] = {}
         """The held blobs of snapshots, by snapshot and the limit of its times."""
         self.executed: set[Digest] = set()
+        self.explained: set[Digest] = set()
+        """The executed steps whose output says why they were not cached, and the executed steps on top of them."""
         self.pins: dict[Digest, Pin] = {}
         self.solved: dict[Digest, SolvedStep] = {}
         self.images: dict[ImageID, Tree] = {}

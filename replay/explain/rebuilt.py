@@ -21,15 +21,14 @@ from engine.aggregates.builder.build import (
 from engine.aggregates.builder.cache import ResultsDiscarded
 from engine.aggregates.values.image.reference import familiar
 from engine.formats.llb.keys import COMMAND, Key, identity
+from engine.formats.llb.step_changes import NETWORK, changed_below, changed_settings, instruction_of, listed
 from engine.lib.gocompat import regexp
 from replay.log.reader import LogReader
 from replay.log.state import NotFoundError
 
 _PLACE = regexp.compile(r"^\[([^\]]*)\] ")
-_NETWORK = "network "
 _LINK = "LINK "
 """The second half of `COPY --link`, which does no work."""
-_NAMES_SHOWN = 5
 
 
 class Reason(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +88,7 @@ class _History:
                     builds[recorded.key].changed.append(event.files)
                 case BuildStepStarted() as event:
                     builds[recorded.key].lost[event.key] = lost.get(event.key, "")
-                    builds[recorded.key].unfinished[event.key] = _PLACE.sub("", event.name)
+                    builds[recorded.key].unfinished[event.key] = instruction_of(event.name)
                     lost[event.key] = f"it failed or was interrupted in build {recorded.key[:12]}"
                 case BuildFailed(error=error) | BuildCancelled(why=error):
                     builds[recorded.key].error = error
@@ -183,7 +182,8 @@ def _differences(
 ) -> Iterator[str]:
     """Yield the differences from an earlier build."""
     if before.operation != step.operation:
-        yield _settings(before, step) or "a variable, an argument, its user, its directory or an option has changed"
+        named = changed_settings(before.settings, step.settings)
+        yield named or "a variable, an argument, its user, its directory or an option has changed"
     if len(before.inputs) != len(step.inputs):
         networks = [next(filter(_is_network, compared.inputs), "") for compared in (before, step)]
         yield "its network has changed" if networks[0] != networks[1] else "it reads from other stages"
@@ -206,15 +206,7 @@ def _differences(
 
 
 def _is_network(step_input: str) -> bool:
-    return step_input.startswith(_NETWORK)
-
-
-def _settings(before: Step, step: Step) -> str:
-    """Name the variables and settings that differ; "" if none does, or if a step has none."""
-    was = before.settings
-    now = step.settings
-    names = [name for name in {**was, **now} if was and now and was.get(name) != now.get(name)]
-    return f"{', '.join(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
+    return step_input.startswith(NETWORK)
 
 
 def _identities(step: Step) -> Iterator[str]:
@@ -229,25 +221,10 @@ def _files(paths: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
     if stage := regexp.search(r"--from=(\S+)", step.name):
         return f"what it copies from {stage[1]} has changed: {', '.join(paths)}"
     changed = [files for build in since for files in build.changed]
-    folders = tuple(path.strip("/") for path in paths)
-    names = list(dict.fromkeys(name for files in changed for name in files.names if _is_below(name, folders)))
-    if not names:
-        return "files that it reads have changed"
-    more = len(names) - _NAMES_SHOWN
-    is_complete = all(len(files.names) == files.count for files in changed)
-    rest = f" and {more} more" if more > 0 and is_complete else " and more" if more > 0 or not is_complete else ""
-    return f"files that it reads have changed: {', '.join(names[:_NAMES_SHOWN])}{rest}"
-
-
-def _is_below(name: str, folders: Sequence[str]) -> bool:
-    # A pattern may match anything below the directory with which it begins.
-    for folder in folders:
-        wild = regexp.search(r"[*?\[]", folder)
-        if wild is not None and name.startswith(folder[: wild.start()]):
-            return True
-        if not folder or name == folder or name.startswith(f"{folder}/"):
-            return True
-    return False
+    names = changed_below(paths, changed)
+    return (
+        f"files that it reads have changed: {listed(names, changed)}" if names else "files that it reads have changed"
+    )
 
 
 def _last(builds: Sequence[_Build], matches: Callable[[Step], bool]) -> tuple[Step, _Build] | None:
@@ -259,8 +236,7 @@ def _last(builds: Sequence[_Build], matches: Callable[[Step], bool]) -> tuple[St
 
 
 def _text(step: Step) -> str:
-    """Return the name without its number, which changes with other steps."""
-    return _PLACE.sub("", step.name)
+    return instruction_of(step.name)
 
 
 def _place(step: Step) -> str:

@@ -38,6 +38,7 @@ from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import Graph, Vertex
 from engine.formats.llb.keys import Ingredients, copies_from_whole_inputs, identity, recipe, settings
 from engine.formats.llb.operations import Diff, Exec, File, Merge, MountType, Source
+from engine.formats.llb.step_changes import NETWORK
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, Rejected
 
@@ -93,7 +94,7 @@ class StepCache:
         plain_key = Ingredients(operation=step_recipe.operation, inputs=tuple(plain_digests)).key
         is_process = isinstance(vertex.operation, Exec)
         if build.settings.network and is_process:
-            input_digests.append(f"network {build.settings.network}")
+            input_digests.append(NETWORK + build.settings.network)
         metadata = graph.metadata.get(vertex.digest)
         pinned = (pinned_name(*read) for read in zip(inputs, step_recipe.readings, strict=True) if read[0].pinned_as)
         step = Step(

@@ -13,10 +13,12 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.builder.build import Step
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.formats.llb.graph import Graph, Vertex, digest_of
 from engine.formats.llb.operations import NONE, Exec, File, Input, Merge
+from engine.formats.llb.step_changes import instruction_of
 from engine.lib.errors import Reason, Rejected
 
 FIELD = "ishmael.cache.v3"
@@ -28,6 +30,8 @@ _DiffID = Annotated[DiffID, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 _Layers = Annotated[tuple[_DiffID, ...], msgspec.Meta(max_length=500)]
 RESULTS_MAX = 16
 """The limit for one key in one cache."""
+_OUTLINE_ENTRIES_MAX = 128
+_SettingName = Annotated[str, msgspec.Meta(max_length=128)]
 _TIME_MAX = (1 << 63) - 1
 _VALUES_MAX = 1_000_000
 """A cache has some dozen values for each step of all stages and platforms."""
@@ -50,6 +54,40 @@ def stack_digest(layers: Iterable[str]) -> str:
     return digest_of(" ".join(layers).encode())
 
 
+class Outline(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the key of a step was made of. A build that misses the step compares it, to tell the user what has changed.
+
+    Attributes:
+        instruction: A short digest of the step's name without its number.
+        operation: A short digest of `Step.operation`.
+        inputs: A short digest of each of `Step.inputs`.
+        settings: See `Step.settings`.
+    """
+
+    instruction: str = ""
+    operation: str = ""
+    inputs: Annotated[tuple[str, ...], msgspec.Meta(max_length=_OUTLINE_ENTRIES_MAX)] = ()
+    settings: Annotated[Mapping[_SettingName, str], msgspec.Meta(max_length=_OUTLINE_ENTRIES_MAX)] = {}
+
+
+def outline_of(step: Step) -> Outline:
+    return Outline(
+        instruction=instruction_digest(step.name),
+        operation=_short(step.operation),
+        inputs=tuple(map(_short, step.inputs[:_OUTLINE_ENTRIES_MAX])),
+        settings=step.settings,
+    )
+
+
+def instruction_digest(name: str) -> str:
+    """Return `Outline.instruction` for the name of a step."""
+    return _short(instruction_of(name))
+
+
+def _short(text: str) -> str:
+    return digest_of(text.encode(errors="replace"))[-12:]
+
+
 class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A result of a step in an exported cache, which may have several for one key.
 
@@ -61,6 +99,7 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_provisional: A failed build has added it.
         outputs: The outputs whose files the cache has, by their numbers.
         readings: Digests of the files that it read from other steps, so that its key is known without these files.
+        outline: None in caches of 0.8.0 and earlier.
     """
 
     key: str
@@ -71,6 +110,7 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_provisional: bool = False
     outputs: Mapping[int, CachedOutput] = {}
     readings: Mapping[str, Annotated[str, msgspec.Meta(max_length=1 << 16)]] = {}
+    outline: Outline | None = None
 
     @property
     def diff_ids(self) -> tuple[DiffID, ...]:

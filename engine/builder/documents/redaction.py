@@ -36,6 +36,15 @@ def possible_secrets(options: Mapping[str, str]) -> dict[str, str]:
     }
 
 
+def has_argument_value(text: str, options: Mapping[str, str]) -> bool:
+    """Whether a text contains the value of a build argument, however short. The builder's own switches do not count."""
+    return any(
+        value and value in text
+        for name, value in options.items()
+        if name.startswith(ARGUMENT) and not (name.startswith(f"{ARGUMENT}BUILDKIT_") and len(value) == 1)
+    )
+
+
 def has_possible_secret(variables: Iterable[str], options: Mapping[str, str]) -> bool:
     """Whether one of the variables (`NAME=value`) contains a build argument that may be a secret."""
     text = "\0".join(variable.partition("=")[2] for variable in variables)

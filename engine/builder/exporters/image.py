@@ -28,6 +28,7 @@ from engine.builder.documents.cache_format import (
     CachedOutput,
     CachedStep,
     distinct,
+    outline_of,
     outputs_in_result,
     stack_digest,
 )
@@ -203,7 +204,7 @@ class ImagePacker:
         ]
         steps = self.cached_steps(build, image.graph.vertices, written) if product.cache else ()
         if product.cache == "layers":
-            steps = tuple(replace(step, readings={}) for step in steps if step.outputs)
+            steps = tuple(replace(step, readings={}, outline=None) for step in steps if step.outputs)
         body = with_layers(image.config, layer_infos, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})
         parsed = parse_image_config(body)
         config = await self._content.add(body, DOCKER_CONFIG, build.hold)
@@ -248,6 +249,7 @@ class ImagePacker:
         for solved in filter(None, map(build.solved.get, vertices)):
             step = solved.step
             cached = CachedStep(key=step.key, run=step.run, made_at=step.made_at, readings=solved.readings)
+            cached = replace(cached, outline=outline_of(step))
             if not_before := refreshed_at.get(step.refresh_key, step.not_before):
                 cached = replace(cached, refresh_key=step.refresh_key, not_before=not_before)
             cached_steps.append(replace(cached, outputs=_cached_outputs(step, packed)))

@@ -24,6 +24,7 @@ from engine.aggregates.builder.build import BeginStep, ReportStepDone, ReportSte
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build, ClientCommand
 from engine.builder.cache.input_digests import announce_readings
+from engine.builder.cache.misses import CacheMisses
 from engine.builder.cache.mounts import caches_of, with_cache_names
 from engine.builder.cache.step_cache import StepCache, has_runs, needs_its_client
 from engine.builder.concurrency import Future, together
@@ -180,6 +181,7 @@ class Solver:
         self._nursery = nursery
         self._running: dict[_RunningName, _RunningStep] = {}
         self._cache = StepCache(store, trees)
+        self._misses = CacheMisses(store)
         self.writing: set[str] = set()
         """Snapshots that steps are writing."""
 
@@ -392,6 +394,7 @@ class Solver:
         )
         build.executed.add(pending.vertex.digest)
         build.progress.show(replace(pending.state, missed=True))
+        self._misses.explain(build, pending.graph, pending.vertex, solved.step)
         if isinstance(pending.vertex.operation, Exec):
             await self._prepare_caches(build, pending.vertex.operation, is_uncached=solved.step.ignores_cache)
         return _record_result(

@@ -59,7 +59,7 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         is_new: False if nothing had changed. No snapshot was created then.
         size: The number of bytes transferred.
-        changed: The number of files that differ from the previous snapshot; 0 without one.
+        changed: The number of files that differ from the previous snapshot in more than their time; 0 without one.
         names: The paths of the first few of them.
     """
 

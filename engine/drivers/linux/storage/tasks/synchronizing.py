@@ -96,7 +96,7 @@ class _Receiver:
         self._unchanged = Table()
         """Entries that are unchanged and not created yet, because all of them may be unchanged."""
         self._unproven = Table()
-        """Regular files that have the attributes of the previous transfer, and are requested to compare their data."""
+        """Regular files that look as in the previous transfer, and count as changed only if their data differs."""
         self._has_coarse_times = False
         self._creates_tree = self._differs = self._previous is None
         self._new = self._missing = self._changed = 0
@@ -187,10 +187,14 @@ class _Receiver:
             self._total += len(entry.link)
         has_coarse_time = stat.S_ISREG(entry.mode) and entry.size > 0 and entry.mtime_ns % _SECOND_NS == 0
         self._has_coarse_times |= has_coarse_time
-        if not self._has_same_attributes(entry):
+        previous = self._alike_in_previous(entry)
+        if previous is None:
             self._differs = True
             if self._previous is not None and not stat.S_ISDIR(entry.mode):
                 self._note_change(entry.path)
+        elif stat.S_ISREG(entry.mode) and previous.st_mtime_ns != entry.mtime_ns:
+            self._differs = True
+            self._unproven[_key(number)] = b""  # A new checkout gives all files a new time, and changes only a few.
         elif has_coarse_time and not self._previous_is_current:
             self._unproven[_key(number)] = b""
         else:
@@ -232,22 +236,25 @@ class _Receiver:
             self._differs = True
             self._create_unchanged()
 
-    def _has_same_attributes(self, entry: Entry) -> bool:
+    def _alike_in_previous(self, entry: Entry) -> os.stat_result | None:
+        """Return the status of an entry in the previous transfer, if it has the same attributes except for its time."""
         if self._previous_parent is None:
-            return False
+            return None
         try:
             parent, name = self._previous_parent.of(entry.path)
             status = os.stat(name, dir_fd=parent, follow_symlinks=False)
         except OSError:
             self._new += 1
-            return False
+            return None
         if entry.xattrs or (status.st_mode, status.st_uid, status.st_gid) != (entry.mode, entry.uid, entry.gid):
-            return False
+            return None
         if stat.S_ISREG(entry.mode):
-            return not entry.link and (status.st_size, status.st_mtime_ns) == (entry.size, entry.mtime_ns)
-        if stat.S_ISLNK(entry.mode):
-            return os.readlink(name, dir_fd=parent) == entry.link
-        return stat.S_ISDIR(entry.mode)
+            is_alike = not entry.link and status.st_size == entry.size
+        elif stat.S_ISLNK(entry.mode):
+            is_alike = os.readlink(name, dir_fd=parent) == entry.link
+        else:
+            is_alike = stat.S_ISDIR(entry.mode)
+        return status if is_alike else None
 
     def _link(self, entry: Entry, number: int) -> None:
         """Create an unchanged entry."""
