@@ -41,6 +41,7 @@ class BuilderConfig(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         network_host: Whether clients may give build steps the host's network.
         security_insecure: Whether they may give them all privileges.
+        device: Whether they may give them CDI devices.
         cleans_up: Whether the engine applies the cache policy.
         rules: The policy; None for the default.
         bounds: Sizes for the default policy, if configured.
@@ -51,6 +52,7 @@ class BuilderConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     network_host: bool = True
     security_insecure: bool = False
+    device: bool = True
     cleans_up: bool = True
     rules: tuple[CacheRule, ...] | None = None
     bounds: CacheRule = CacheRule()
@@ -76,6 +78,7 @@ def read(source: object) -> BuilderConfig:
     return BuilderConfig(
         network_host=_boolean(entitlements.get("network-host"), default=True),
         security_insecure=_boolean(entitlements.get("security-insecure"), default=False),
+        device=_boolean(entitlements.get("device"), default=True),
         egress=_egress(settings.get("egress")),
         steps_max=_limit(settings, "max-concurrent-steps", default=_STEPS_MAX),
         builds_max=_limit(settings, "max-concurrent-builds", default=0),

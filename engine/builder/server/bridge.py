@@ -84,7 +84,7 @@ GRAPH_CAPABILITIES = (
     "source.git source.git.keepgitdir source.git.fullurl source.git.httpauth source.git.mountsshsock source.git.subdir "
     "source.git.checksum source.git.skipsubmodules source.git.mtime source.http.auth source.http.header "
     "source.image.checksum source.image.layerlimit source.git.knownsshhosts passthroughop exec.mount.cache.content "
-    "file.rm.nofollowsymlink source.git.fetchbycommit "
+    "file.rm.nofollowsymlink source.git.fetchbycommit exec.meta.cdi "
     "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3 cache.azblob"
 ).split()
 """buildx drops a cache silently unless its type is named here. With `cache.s3` and `cache.azblob` it passes on the

@@ -1,7 +1,8 @@
-"""Entitlements: the privileges (`--allow`) that steps need for the host's network or for running unconfined."""
+"""Entitlements: the privileges (`--allow`) that steps need for the host's network, devices, or no confinement."""
 
 from collections.abc import Sequence
 
+from engine.builder.solver.devices import DEVICE, parse_grant
 from engine.config.builder import BuilderConfig
 from engine.formats.llb.operations import (
     Exec,
@@ -20,8 +21,9 @@ def entitlements_of(requested: Sequence[str], config: BuilderConfig) -> frozense
     Raises:
         Rejected: One is unknown, or the engine's configuration does not allow it.
     """
-    allowed = {HOST_NETWORK: config.network_host, INSECURE: config.security_insecure}
-    for name in requested:
+    allowed = {HOST_NETWORK: config.network_host, INSECURE: config.security_insecure, DEVICE: config.device}
+    for entitlement in requested:
+        name = entitlement if parse_grant(entitlement) is None else DEVICE
         if name not in allowed:
             raise Rejected(Reason.INVALID, f"unknown entitlement {name}")
         if not allowed[name]:

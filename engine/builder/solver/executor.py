@@ -16,7 +16,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.container.config import HostConfig, Ulimit
+from engine.aggregates.values.container.config import DeviceRequest, HostConfig, Ulimit
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
@@ -178,9 +178,6 @@ class StepExecutor:
         """Run the process, and complete the snapshots that it has written."""
         process = operation.process
         assert process is not None, "the graph was checked"
-        for device in operation.devices:
-            if not device.optional:
-                raise Rejected(Reason.NOT_IMPLEMENTED, f"required device {device.name}: CDI devices are not supported")
         root = next(mount for mount in operation.mounts if mount.dest == "/")
         operation = replace(operation, mounts=tuple(_absolute(mount, process.cwd) for mount in operation.mounts))
         try:
@@ -427,6 +424,7 @@ def _proxies(proxies: ProxyEnv | None) -> tuple[str, ...]:
 def _host_config(process: Process, operation: Exec, root: Mount, limits: Resources | None) -> HostConfig:
     """Return the configuration that a container with these limits would have."""
     limits = limits or Resources()
+    devices = tuple(device.name for device in operation.devices)
     return HostConfig(
         ipc_mode="private",
         shm_size=SHM_BYTES,
@@ -434,6 +432,7 @@ def _host_config(process: Process, operation: Exec, root: Mount, limits: Resourc
         privileged=operation.security == Security.INSECURE,
         ulimits=tuple(Ulimit(name=ulimit.name, soft=ulimit.soft, hard=ulimit.hard) for ulimit in process.ulimits),
         cgroup_parent=process.cgroup_parent,
+        device_requests=(DeviceRequest(driver="cdi", device_ids=devices),) if devices else None,
         memory=limits.memory,
         memory_swap=limits.memory_swap,
         cpu_shares=limits.cpu_shares,

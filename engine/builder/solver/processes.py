@@ -5,7 +5,7 @@ Such a process has no container. This module writes its files in /etc, reads its
 
 import contextlib
 import errno
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -179,6 +179,10 @@ class StepProcesses:
             with trio.CancelScope(shield=True):
                 await self.tasks.run_or_retry(f"address {process.step_id}", partial(execute, *releases, cause=cause))
 
+    async def cdi_devices(self) -> dict[str, dict[str, object]]:
+        """Return the host's CDI devices by name, each with its annotations."""
+        return await self._specs.cdi_devices()
+
     def host_gateway(self) -> tuple[str, ...]:
         """Return the addresses for which `host-gateway` stands."""
         bridge = self._store.views.networks.named(DEFAULT_NETWORK)
@@ -233,14 +237,9 @@ class StepProcesses:
             files={path: folder + path.removeprefix("/etc") for path in generated_files(is_classic=process.is_classic)},
             shared=oci.Shared(network=netns_path, host_network=process.network == HOST.name),
         )
+        process_input = await self._specs.with_requested_devices(process_input)
         spec = await self._specs.of_process(process_input)
-        names = {variable.partition("=")[0] for variable in process.env}
-        defaults = [
-            variable
-            for variable in spec["process"]["env"]
-            if variable.startswith(DEFAULT_VARIABLES) and variable.partition("=")[0] not in names
-        ]
-        spec["process"]["env"] = [*process.env, *defaults]
+        spec["process"]["env"] = _environment(process.env, spec["process"]["env"], process_input.edits.env)
         for mount in spec["mounts"]:
             if mount["destination"] in process_input.files and not process.is_classic:
                 mount["options"] = [*mount["options"], "ro"]
@@ -302,6 +301,15 @@ class StepProcesses:
                         await runtime.signal(step_id, SIGKILL)
                         await self._waiting[step_id].wait()
                 await self.tasks.run_or_retry(f"process {step_id}", partial(runtime.forget, step_id, launch.run))
+
+
+def _environment(own: Sequence[str], of_container: Sequence[str], of_devices: Sequence[str] = ()) -> list[str]:
+    """Return the variables of a step. Those of its devices win, as in a container."""
+    device_names = {variable.partition("=")[0] for variable in of_devices}
+    variables = [*(variable for variable in own if variable.partition("=")[0] not in device_names), *of_devices]
+    names = {variable.partition("=")[0] for variable in variables}
+    defaults = (variable for variable in of_container if variable.startswith(DEFAULT_VARIABLES))
+    return [*variables, *(variable for variable in defaults if variable.partition("=")[0] not in names)]
 
 
 class _Pipes:

@@ -34,6 +34,7 @@ from engine.builder.documents.redaction import shortened, without_arguments
 from engine.builder.exporters.image import ImagePacker, layer_names
 from engine.builder.progress import OUTPUT_BYTES_MAX, VertexOutput, VertexProgress, VertexState
 from engine.builder.results import Deferred, ImportedStep, Result, ResultWithdrawnError, SolvedStep
+from engine.builder.solver.devices import allowed_devices
 from engine.builder.solver.entitlements import check_entitlements
 from engine.builder.solver.executor import (
     ProcessFailedError,
@@ -344,7 +345,7 @@ class Solver:
         build = pending.build
         digest = pending.vertex.digest
         if isinstance(pending.vertex.operation, Exec):
-            check_entitlements(pending.vertex.operation, build.settings.entitlements)
+            pending = await self._with_privileges(pending, pending.vertex.operation)
         elif isinstance(pending.vertex.operation, File):
             check_owners(pending.vertex.operation)
         described = await self._cache.describe(build, pending.graph, pending.vertex, pending.inputs)
@@ -379,6 +380,16 @@ class Solver:
             for output in imported.step.outputs
         }
         return replace(result, deferred=deferred, deferred_outputs=outputs), True
+
+    async def _with_privileges(self, pending: _PendingStep, operation: Exec) -> _PendingStep:
+        """Check the entitlements of a process, and name the devices that it gets, which are a part of its key."""
+        granted = pending.build.settings.entitlements
+        check_entitlements(operation, granted)
+        if not operation.devices:
+            return pending
+        progress = VertexProgress(pending.build.progress, pending.vertex.digest, self._store.clock)
+        devices = allowed_devices(operation.devices, granted, await self._processes.cdi_devices(), progress.note)
+        return replace(pending, vertex=replace(pending.vertex, operation=replace(operation, devices=devices)))
 
     async def _produce(self, pending: _PendingStep, solved: SolvedStep, inputs: Sequence[Tree]) -> Result:
         """Get the result of a step that is not cached, by running it or by waiting for another build's."""

@@ -3,7 +3,7 @@
 Source: github.com/cncf-tags/container-device-interface, SPEC.md and pkg/cdi/container-edits.go.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -65,6 +65,7 @@ class Device(msgspec.Struct, frozen=True, rename="camel"):
 
     name: str | int
     container_edits: Edits = Edits()
+    annotations: Mapping[str, object] | None = None
 
 
 class Specification(msgspec.Struct, frozen=True, rename="camel"):
@@ -74,12 +75,22 @@ class Specification(msgspec.Struct, frozen=True, rename="camel"):
     kind: str
     devices: tuple[Device, ...]
     container_edits: Edits = Edits()
+    annotations: Mapping[str, object] | None = None
 
 
 def by_name(specifications: Iterable[Specification]) -> dict[str, tuple[Edits, Edits]]:
     """Return the edits of each device. Later files take precedence."""
     return {
         f"{specification.kind}={device.name}": (specification.container_edits, device.container_edits)
+        for specification in specifications
+        for device in specification.devices
+    }
+
+
+def annotations_by_name(specifications: Iterable[Specification]) -> dict[str, dict[str, object]]:
+    """Return the annotations of each device, with those of its file. Later files take precedence."""
+    return {
+        f"{specification.kind}={device.name}": {**(specification.annotations or {}), **(device.annotations or {})}
         for specification in specifications
         for device in specification.devices
     }

@@ -25,18 +25,18 @@ class ContainerDevices:
         self._devices = devices
         self._cdi_spec_dirs = cdi_spec_dirs
 
-    async def nodes(self, state: ContainerState, edits: cdi.Edits, user: tuple[int, int]) -> tuple[DeviceNode, ...]:
+    async def nodes(self, host: HostConfig, edits: cdi.Edits, user: tuple[int, int]) -> tuple[DeviceNode, ...]:
         """Return the device nodes for a container, CDI nodes first. If a path occurs twice, the first entry wins.
 
         Args:
-            state: The container.
+            host: The container's settings.
             edits: The CDI edits for its device requests, such as `--gpus`. Among CDI nodes with the same path, only the
                 last is returned. It takes precedence over a `--device` at that path.
             user: The host's uid and gid of the container's user.
         """
         by_path = {node.path: node for node in edits.device_nodes}
         cdi_nodes = [found for node in by_path.values() for found in await self._cdi_nodes(node, user)]
-        return (*cdi_nodes, *await self._requested_nodes(state))
+        return (*cdi_nodes, *await self._requested_nodes(host))
 
     async def numbers(self, resources: Resources) -> dict[str, tuple[int, int]]:
         """Return the major and minor number of each block device that has a limit, by its path."""
@@ -60,6 +60,11 @@ class ContainerDevices:
         programs = await self._devices.programs(device_requests.PROGRAMS)
         return device_requests.resolve(requests, cdi.by_name(specifications), programs)
 
+    async def annotations(self) -> dict[str, dict[str, object]]:
+        """Return the host's CDI devices by name, each with its annotations."""
+        specifications, _ = await self._devices.specifications(self._cdi_spec_dirs)
+        return cdi.annotations_by_name(specifications)
+
     async def _cdi_nodes(self, node: cdi.Node, user: tuple[int, int]) -> list[DeviceNode]:
         """Return what a specification says about a node, completed from the host's."""
         source = node.host_path or node.path
@@ -80,15 +85,15 @@ class ContainerDevices:
             specified |= {"kind": "c" if node.type == "u" else node.type, "major": node.major, "minor": node.minor}
         return [msgspec.structs.replace(device, **specified) for device in found]
 
-    async def _requested_nodes(self, state: ContainerState) -> tuple[DeviceNode, ...]:
+    async def _requested_nodes(self, host: HostConfig) -> tuple[DeviceNode, ...]:
         """Return the requested devices; privileged containers also get all devices of the host, or the harmless."""
-        devices: list[DeviceNode] = list(await self._devices.all()) if state.host.privileged else []
-        if is_privileged_inside(state.host):
+        devices: list[DeviceNode] = list(await self._devices.all()) if host.privileged else []
+        if is_privileged_inside(host):
             devices = [_opened_to_all(node) for node in devices if node.path in SANDBOX_DEVICES]
-        for device in _mappings(state.host):
-            access = "rwm" if is_privileged_on_host(state.host) else device.cgroup_permissions
+        for device in _mappings(host):
+            access = "rwm" if is_privileged_on_host(host) else device.cgroup_permissions
             nodes = await self._devices.find(device.path_on_host, device.path_in_container, access)
-            if is_privileged_inside(state.host) and device.path_on_host in PUBLIC_DEVICES:
+            if is_privileged_inside(host) and device.path_on_host in PUBLIC_DEVICES:
                 nodes = tuple(map(_opened_to_all, nodes))
             devices += nodes
         return tuple(devices)

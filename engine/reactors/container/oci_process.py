@@ -139,7 +139,9 @@ class ProcessSpecs:
     ) -> dict[str, Any]:
         """Return the OCI runtime spec for a start. Raises like `of_process`."""
         edits = await self._devices.edits(state.host.device_requests or ())
-        node_owner = await self._user_on_host(state, rootfs) if edits.device_nodes else (0, 0)
+        node_owner = (
+            await self._user_on_host(state.config.user, self.id_map(state), rootfs) if edits.device_nodes else (0, 0)
+        )
         process = ProcessInput(
             owner_id=state.container_id,
             config=self._store.unsealed(state).config,
@@ -153,7 +155,7 @@ class ProcessSpecs:
             },
             shared=self._shared(state, sandboxing),
             mounts=mounts,
-            devices=await self._devices.nodes(state, edits, node_owner),
+            devices=await self._devices.nodes(state.host, edits, node_owner),
             edits=edits,
             selinux=self._labels(state),
         )
@@ -168,10 +170,29 @@ class ProcessSpecs:
         ids.add_to_spec(spec, state, self.id_map(state), process.files, binds)
         return spec
 
-    async def _user_on_host(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[int, int]:
+    async def cdi_devices(self) -> dict[str, dict[str, object]]:
+        """See `ContainerDevices.annotations`."""
+        return await self._devices.annotations()
+
+    async def with_requested_devices(self, process: ProcessInput) -> ProcessInput:
+        """Add the devices of `host.device_requests` to a process that is no container. Raises like `of_process`."""
+        if not process.host.device_requests:
+            return process
+        edits = await self._devices.edits(process.host.device_requests)
+        id_map = self._traits.id_map if is_remapped(process.host, self._traits) else None
+        owner = await self._user_on_host(process.config.user, id_map, process.rootfs)
+        return msgspec.structs.replace(
+            process, edits=edits, devices=await self._devices.nodes(process.host, edits, owner)
+        )
+
+    async def identity_in(self, owner_id: str, pid: int, rootfs: RootFilesystem, user: str) -> oci.Identity:
+        """Look up a user in the files of a running process that is no container. Raises DriverError."""
+        return await self._identities.resolve_running(user, (), rootfs, owner_id, pid)
+
+    async def _user_on_host(self, name: str, id_map: IdMap | None, rootfs: RootFilesystem) -> tuple[int, int]:
         """Return the host's uid and gid of a container's user. An id that is not mapped fails the start later."""
-        user = await self._identities.resolve(state.config.user, (), rootfs)
-        id_map = self.id_map(state) or ALL_IDS
+        user = await self._identities.resolve(name, (), rootfs)
+        id_map = id_map or ALL_IDS
         return outside(id_map.uids, user.uid) or 0, outside(id_map.gids, user.gid) or 0
 
     def _labels(self, state: ContainerState) -> SecurityLabels | None:

@@ -117,6 +117,7 @@ ELSEWHERE = {
     "exec.meta.security": "test_insecure_steps_need_permission_from_both_client_and_engine",
     "exec.mount.cache exec.mount.cache.sharing": "test_cache_mounts_outlive_builds_and_are_in_no_image",
     "exec.mount.secret exec.secretenv": "test_secrets_are_available_to_a_step_and_never_stored",
+    "exec.meta.cdi": "test_a_step_gets_the_devices_that_its_client_allows",
     "exec.mount.ssh": "test_an_ssh_agent_answers_a_step",
     "mergeop diffop source.buildop.llbfilename": "test_the_socket_serves_graphs_and_requests_on_one_connection",
     "platform returnmap proto.refarray exporter.image.attestations": "test_several_platforms_are_one_index",
