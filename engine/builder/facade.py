@@ -17,6 +17,7 @@ from engine.builder.frontends.gateway import Gateway
 from engine.builder.lifecycle import BuildLifecycle
 from engine.builder.server.bridge import Bridge, BridgeDependencies
 from engine.builder.server.classic import ClassicBuilds
+from engine.builder.server.containers import ContainerDependencies
 from engine.builder.server.control import Control
 from engine.builder.server.failed_step import FailedStepExporter
 from engine.builder.server.jobs import Job, JobDependencies
@@ -89,6 +90,7 @@ class Builder:
             caches=caches,
             trees=trees,
             entropy=store.entropy,
+            containers=ContainerDependencies(executor=self._executor, processes=processes, entropy=store.entropy),
         )
         job_dependencies = JobDependencies(
             clock=store.clock,

@@ -1,7 +1,7 @@
 """`LLBBridge`: the calls with which a client, or the image of a frontend, decides what a build is to build.
 
 A bridge belongs to one caller in one build, and knows only the references that it gave out. It offers nothing that a
-Dockerfile could not do: graphs are solved with the build's entitlements, and there are no interactive containers.
+Dockerfile could not do: graphs are solved with the build's entitlements, and only the client can start containers.
 Source: moby/buildkit frontend/gateway/gateway.go.
 """
 
@@ -22,9 +22,11 @@ from engine.builder.documents.programs import SPDX, scan
 from engine.builder.frontends.builtin import FrontendRunner
 from engine.builder.frontends.gateway import Gateway
 from engine.builder.progress import VertexWarning
-from engine.builder.server.statuses import status_of_failure
+from engine.builder.server.containers import ContainerDependencies, Containers
+from engine.builder.server.statuses import status_of_failure, step_detail
 from engine.builder.session.policy_sessions import check_meta_request, remote_meta
 from engine.builder.session.sessions import bare_id, check_named, is_named
+from engine.builder.solver.executor import FailedProcess, ProcessFailedError
 from engine.builder.solver.solver import SolveError, Solver
 from engine.builder.sources.sources import IMAGE, LAYOUT, REMOTE, layout_of
 from engine.builder.worker import Worker
@@ -67,7 +69,8 @@ GRAPH_BYTES_MAX = 256 << 20
 FRONTEND_CAPABILITIES = (
     "solve.base resolveimage resolveimage.resolvemode readfile return returnmap proto.refarray "
     "reference.output frontend.inputs frontend.caps gateway.solve.metadata gateway.solve.evaluate gateway.evaluate "
-    "gateway.warnings source.metaresolver readdir statfile importcaches reference.attestations"
+    "gateway.warnings source.metaresolver readdir statfile importcaches reference.attestations "
+    "gateway.exec gateway.exec.extrahosts gateway.exec.secretenv gateway.exec.signals"
 ).split()
 GRAPH_CAPABILITIES = (
     "source.image source.image.resolvemode source.local source.local.unique source.local.sessionid "
@@ -101,6 +104,7 @@ class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     caches: CacheTransfers
     trees: BuildTrees
     entropy: Entropy
+    containers: ContainerDependencies
 
 
 class Bridge:
@@ -120,6 +124,9 @@ class Bridge:
         self._inputs = inputs
         self._graphs: dict[str, Graph] = {}
         """The graphs by reference. A graph is solved when its files are needed."""
+        self._failed_trees: dict[str, Tree] = {}
+        """The files of the mounts of failed steps, by reference."""
+        self._containers = Containers(dependencies.containers, build, self._tree)
         self._returned: Future[pb.ReturnRequest] = Future()
         self._is_open = trio.Event()
         self._is_closed = False
@@ -180,7 +187,18 @@ class Bridge:
         except SolveError as failed:
             if self.on_failure is None:
                 raise
-            raise await self.on_failure(failed) from None
+            process = failed.error.process if isinstance(failed.error, ProcessFailedError) else None
+            explained = await self.on_failure(failed)
+            step = self._describe_failure(process) if process and process.command is self._build.command else b""
+            raise status_of_failure(explained.error, explained.excerpts, step) from None
+
+    def _describe_failure(self, process: FailedProcess) -> bytes:
+        """Return the detail of an error with which the client can start a container in the failed step."""
+        references = {tree: self._dependencies.entropy.hex_id() for tree in (*process.before, *process.after) if tree}
+        self._failed_trees |= {reference: tree for tree, reference in references.items()}
+        before = [references.get(tree or (), "") for tree in process.before]
+        after = [references.get(tree or (), "") for tree in process.after]
+        return step_detail(process.operation, before, after)
 
     async def aclose(self) -> None:
         """End all calls before the build ends, because what they hold is released then."""
@@ -301,6 +319,8 @@ class Bridge:
         return ref
 
     async def _tree(self, ref: str) -> Tree:
+        if ref in self._failed_trees:
+            return self._failed_trees[ref]
         return await self._dependencies.solver.solve(self._build, self.graph_of(ref))
 
     # -- calls ---------------------------------------------------------------------------------------------------------
@@ -409,6 +429,17 @@ class Bridge:
         await self._tree((await read_request(call, pb.EvaluateRequest)).ref)
         return b""
 
+    async def _new_container(self, call: Call) -> bytes:
+        if self._is_image:
+            raise Rejected(Reason.FORBIDDEN, "only the client may start a container in a build")
+        return await self._containers.create(call)
+
+    async def _release_container(self, call: Call) -> bytes:
+        return await self._containers.release(call)
+
+    async def _exec_process(self, call: Call) -> None:
+        await self._containers.serve_processes(call)
+
     async def _warn(self, call: Call) -> bytes:
         request = await read_request(call, pb.WarnRequest)
         warning = LintWarning(
@@ -438,6 +469,9 @@ METHODS: Mapping[str, Callable[[Bridge, Call], Awaitable[bytes | None]]] = {
     f"{SERVICE}/StatFile": Bridge._stat,
     f"{SERVICE}/Evaluate": Bridge._evaluate,
     f"{SERVICE}/Warn": Bridge._warn,
+    f"{SERVICE}/NewContainer": Bridge._new_container,
+    f"{SERVICE}/ReleaseContainer": Bridge._release_container,
+    f"{SERVICE}/ExecProcess": Bridge._exec_process,
 }
 _CAPABILITIES = encode(
     pb.Pong(

@@ -11,6 +11,7 @@ from engine.builder.documents.redaction import shortened
 from engine.builder.progress import Item, VertexOutput, VertexState, VertexTransfer, VertexWarning
 from engine.formats.dockerfile.interface import DockerfileError, UnsupportedError
 from engine.formats.llb.graph import Excerpt, Range, SourceFile
+from engine.formats.llb.operations import Exec, Mount, Process
 from engine.formats.llb.source_policy import DENY, PolicyDeniedError
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.printable import printable_lines
@@ -21,6 +22,7 @@ from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.lib.rpc.proto import llb_pb2
 
 SOURCE_DETAIL = "github.com/moby/buildkit/errdefs.Source+json"
+STEP_DETAIL = "github.com/moby/buildkit/errdefs.Solve+json"
 DECISION_DETAIL = "github.com/moby/buildkit/policysession.DecisionResponse+json"
 _EXCERPT_BYTES_MAX = 256 << 10
 """The size of the excerpts for all positions of an error together. Each carries a copy of its file."""
@@ -81,12 +83,13 @@ def _warning(item: VertexWarning) -> pb.VertexWarning:
     )
 
 
-def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt] = ()) -> Status:
+def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt] = (), step: bytes = b"") -> Status:
     """Return the status for an error, with the details that clients read.
 
     Args:
         error: Why the call failed.
         excerpts: The source positions of the vertex that has failed. An error in a Dockerfile has its own.
+        step: The result of `step_detail`, for a client that may enter the failed step.
     """
     missing = error.reason is Reason.NOT_IMPLEMENTED if isinstance(error, Rejected) else error.kind in _MISSING
     code = grpc.UNIMPLEMENTED if missing and not excerpts else grpc.UNKNOWN
@@ -98,6 +101,8 @@ def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt]
         for excerpt, size in zip(excerpts, sizes, strict=True)
         if size <= _EXCERPT_BYTES_MAX
     ]
+    if 0 < len(step) <= _EXCERPT_BYTES_MAX:
+        details.append(any_pb2.Any(type_url=STEP_DETAIL, value=step))
     if isinstance(error, UnsupportedError):
         kind = f"github.com/moby/buildkit/errdefs.{error.kind}+json"
         details.append(any_pb2.Any(type_url=kind, value=msgspec.json.encode({"name": error.name})))
@@ -107,6 +112,31 @@ def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt]
     message = shortened(error.message)
     failure = pb.Failure(code=code, message=printable_lines(valid_text(message)), details=details)
     return Status(code, message, encode(failure) if details else b"")
+
+
+def step_detail(operation: Exec, before: Sequence[str], after: Sequence[str]) -> bytes:
+    """Describe a failed process, with a reference to the files of each mount before and after it; "" for none.
+
+    It has only the fields from which a client can make a container, under the names of BuildKit's ops.proto.
+    """
+    process = operation.process or Process()
+    meta = {"args": process.args, "env": process.env, "cwd": process.cwd, "user": process.user}
+    fields = {"meta": meta, "mounts": list(map(_mount_detail, operation.mounts)), "network": operation.network}
+    return msgspec.json.encode({"inputIDs": before, "mountIDs": after, "op": {"exec": fields}})
+
+
+def _mount_detail(mount: Mount) -> dict[str, object]:
+    detail: dict[str, object] = {
+        "selector": mount.selector,
+        "dest": mount.dest,
+        "readonly": mount.readonly,
+        "mountType": mount.type,
+    }
+    for name, options in (("cacheOpt", mount.cache), ("secretOpt", mount.secret), ("SSHOpt", mount.ssh)):
+        if options is not None:
+            fields = msgspec.structs.asdict(options)
+            detail[name] = {"ID": fields.pop("id"), **fields}
+    return detail
 
 
 def _source_detail(file: SourceFile, ranges: Sequence[Range]) -> any_pb2.Any:

@@ -7,9 +7,8 @@ import hashlib
 import json
 import posixpath
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,11 +17,11 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import DeviceRequest, HostConfig, Ulimit
 from engine.aggregates.values.ids import Digest
-from engine.builder.build import Build
+from engine.builder.build import Build, ClientCommand
 from engine.builder.cache.mounts import CacheMounts
 from engine.builder.documents.redaction import has_possible_secret
 from engine.builder.session.sessions import Sessions
-from engine.builder.solver.processes import OnOutput, StepProcess, StepProcesses, generated_files
+from engine.builder.solver.processes import Console, OnOutput, StepProcess, StepProcesses, generated_files
 from engine.builder.solver.slots import OnWait, StepSlots
 from engine.drivers.interfaces.build_trees import BuildTrees, Permissions, SecretDirectory, Tree, is_layer
 from engine.drivers.interfaces.runtime import Exit
@@ -70,6 +69,7 @@ class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
         network: The network mode for a process without an explicit one.
         resources: The limits of its process.
         restore: Executed instead of the operation.
+        console: Set for a process of a client's container, which is no step of the build.
     """
 
     build: Build
@@ -79,6 +79,29 @@ class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
     network: str = ""
     resources: Resources | None = None
     restore: Restore | None = None
+    console: Console | None = None
+
+
+class FailedProcess(msgspec.Struct, frozen=True, kw_only=True):
+    """What a client needs to enter a step that has failed.
+
+    Attributes:
+        command: The command that has started it. Another one that shared the step must not see its contexts.
+        before: For each mount of the operation, its tree when the step began; None for a mount without one.
+        after: The same, with what the step has written.
+    """
+
+    command: ClientCommand
+    operation: Exec
+    before: tuple[Tree | None, ...]
+    after: tuple[Tree | None, ...]
+
+
+class _Written(msgspec.Struct, frozen=True):
+    """The trees that a process leaves: its outputs by number, and all that it can write to, by their mount points."""
+
+    outputs: dict[int, Tree] = {}
+    mounts: dict[str, Tree] = {}
 
 
 def has_secrets(operation: Exec, options: Mapping[str, str]) -> bool:
@@ -174,47 +197,67 @@ class StepExecutor:
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
+    async def interact(self, operation: Exec, request: StepRequest, on_output: OnOutput) -> Exit:
+        """Run a process for `request.console`. What it writes is not completed, and belongs to no result."""
+        async with self.caches.locked(operation, lambda reason: on_output(2, f"waiting for {reason}\n".encode())):
+            return (await self._run_with_mounts(_with_absolute_mounts(operation), request, on_output))[1]
+
     async def _exec(self, operation: Exec, request: StepRequest, on_output: OnOutput) -> tuple[Tree, ...]:
         """Run the process, and complete the snapshots that it has written."""
+        operation = _with_absolute_mounts(operation)
         process = operation.process
         assert process is not None, "the graph was checked"
-        root = next(mount for mount in operation.mounts if mount.dest == "/")
-        operation = replace(operation, mounts=tuple(_absolute(mount, process.cwd) for mount in operation.mounts))
+        written, exited = await self._run_with_mounts(operation, request, on_output)
+        if exited.exit_code in (process.valid_exit_codes or (0,)):
+            outputs = written.outputs
+            await self._commit(operation, request, written.mounts["/"], outputs.values())
+            return tuple(outputs.get(number, ()) for number in range(max(outputs) + 1))
+        error = ProcessFailedError(process.args, exited.exit_code, out_of_memory=exited.oom_killed)
+        if not request.build.settings.is_classic:
+            with suppress(DriverError):
+                await self._commit(operation, request, written.mounts["/"], written.mounts.values())
+                error.files = written.mounts["/"]
+                inputs = {mount.dest: request.inputs[mount.input] for mount in operation.mounts if mount.input != NONE}
+                error.process = FailedProcess(
+                    command=request.build.command,
+                    operation=operation,
+                    before=tuple(inputs.get(mount.dest) for mount in operation.mounts),
+                    after=tuple((inputs | written.mounts).get(mount.dest) for mount in operation.mounts),
+                )
+        if has_secrets(operation, request.build.options):
+            # It may have copied one, in any encoding, and failed before it removed the copy.
+            error.files = written.mounts["/"][:-1]
+        raise error
+
+    async def _commit(self, operation: Exec, request: StepRequest, root: Tree, trees: Iterable[Tree]) -> None:
+        """Complete the top snapshot of a process's root file system, and those of its other trees."""
+        assert operation.process is not None, "the graph was checked"
+        stubs = [mount.dest for mount in operation.mounts if mount.dest != "/"]
+        stubs += generated_files(is_classic=request.build.settings.is_classic)  # a base may have links there
+        await self._trees.commit(root[-1], stubs, below=root[:-1], with_parents=operation.process.remove_mount_stubs)
+        for tree in trees:
+            if tree and tree != root and not is_layer(tree[-1]):
+                await self._trees.commit(tree[-1])
+
+    async def _run_with_mounts(
+        self, operation: Exec, request: StepRequest, on_output: OnOutput
+    ) -> tuple[_Written, Exit]:
         try:
-            outputs, exited = await self._run_process(operation, process, root, request, on_output)
+            return await self._run_process(operation, request, on_output)
         except BaseExceptionGroup as group:  # the forwarding of an ssh agent runs beside the process
             failure = most_relevant_error(group)
             if isinstance(failure, trio.Cancelled):
                 raise
             raise failure from None
-        below = outputs[root.output][:-1]
-        snapshot = outputs[root.output][-1]
-        stubs = [mount.dest for mount in operation.mounts if mount is not root]
-        stubs += generated_files(is_classic=request.build.settings.is_classic)  # a base may have links there
-        commit = partial(self._trees.commit, snapshot, stubs, below=below, with_parents=process.remove_mount_stubs)
-        if exited.exit_code not in (process.valid_exit_codes or (0,)):
-            error = ProcessFailedError(process.args, exited.exit_code, out_of_memory=exited.oom_killed)
-            if has_secrets(operation, request.build.options):
-                # It may have copied one, in any encoding, and failed before it removed the copy.
-                error.files = below
-            elif not request.build.settings.is_classic:
-                with suppress(DriverError):
-                    await commit()
-                    error.files = (*below, snapshot)
-            raise error
-        await commit()
-        for tree in outputs.values():
-            if tree and tree[-1] != snapshot and not is_layer(tree[-1]):
-                await self._trees.commit(tree[-1])
-        return tuple(outputs.get(number, ()) for number in range(max(outputs) + 1))
 
-    async def _run_process(
-        self, operation: Exec, process: Process, root: Mount, request: StepRequest, on_output: OnOutput
-    ) -> tuple[dict[int, Tree], Exit]:
-        """Run the process with its mounts to its end. Also return the outputs by number."""
+    async def _run_process(self, operation: Exec, request: StepRequest, on_output: OnOutput) -> tuple[_Written, Exit]:
+        """Run the process with its mounts to its end."""
+        process = operation.process
+        assert process is not None, "the graph was checked"
+        root = next(mount for mount in operation.mounts if mount.dest == "/")
         below = _tree(request.inputs, root.input)
         snapshot = request.new_snapshot()
-        outputs: dict[int, Tree] = {root.output: (*below, snapshot)}
+        written = _Written({root.output: (*below, snapshot)}, {"/": (*below, snapshot)})
         is_classic = request.build.settings.is_classic
         rootfs = await self._trees.begin(snapshot, below, dockerenv=is_classic)
         async with AsyncExitStack() as stack:
@@ -222,12 +265,12 @@ class StepExecutor:
             if any(mount.type in _CLIENT_MOUNTS for mount in operation.mounts):
                 secrets = stack.enter_context(self._trees.secret_directory())
             others = (mount for mount in operation.mounts if mount is not root)
-            mounts = [await self._mount(mount, request, secrets, outputs, stack) for mount in others]
+            mounts = [await self._mount(mount, request, secrets, written, stack) for mount in others]
             step_process = StepProcess(
                 build_id=request.build.build_id,
                 step_id=snapshot,
                 args=process.args,
-                env=(*process.env, *_proxies(process.proxy_env), *await self._secret_variables(operation, request)),
+                env=(*process.env, *_proxies(process.proxy_env), *await self.secret_variables(operation, request)),
                 directory=process.cwd,
                 user=process.user,
                 hostname=process.hostname,
@@ -238,10 +281,14 @@ class StepExecutor:
                 sources_fd=secrets.fd if secrets else -1,
                 extra_hosts=tuple(f"{entry.host}:{entry.ip}" for entry in process.extra_hosts),
                 host=_host_config(process, operation, root, request.resources),
+                console=request.console,
             )
-            return outputs, await self._processes.run(step_process, on_output)
+            if request.console is not None:
+                return written, await self._processes.run_alone(step_process, on_output, request.build.cause)
+            return written, await self._processes.run(step_process, on_output)
 
-    async def _secret_variables(self, operation: Exec, request: StepRequest) -> tuple[str, ...]:
+    async def secret_variables(self, operation: Exec, request: StepRequest) -> tuple[str, ...]:
+        """Return `NAME=value` for each secret that a process gets as a variable. Raises Rejected or DriverError."""
         variables = []
         for variable in operation.secret_env:
             value = await self._sessions.secret(request.build, request.vertex, variable.id)
@@ -256,7 +303,7 @@ class StepExecutor:
         mount: Mount,
         request: StepRequest,
         secrets: SecretDirectory | None,
-        outputs: dict[int, Tree],
+        written: _Written,
         stack: AsyncExitStack,
     ) -> Mapping[str, Any] | None:
         """Return an entry of the process's spec; None for an optional mount that is missing."""
@@ -277,26 +324,27 @@ class StepExecutor:
                 subpath = mount.selector.strip("/") if mount.input == NONE else ""
                 return _bind_entry(mount, path) | ({"subpath": subpath} if subpath else {})
             case _:
-                return await self._tree_mount(mount, request, outputs)
+                return await self._tree_mount(mount, request, written)
 
-    async def _tree_mount(self, mount: Mount, request: StepRequest, outputs: dict[int, Tree]) -> Mapping[str, Any]:
+    async def _tree_mount(self, mount: Mount, request: StepRequest, written: _Written) -> Mapping[str, Any]:
         """Return a mount of a tree; what the process writes there is a separate snapshot."""
         below = _tree(request.inputs, mount.input)
         entry = _bind_entry(mount, "")
         entry["subpath"] = await self._trees.resolve(below, mount.selector)
         if mount.readonly:
             if mount.has_output:
-                outputs[mount.output] = below
+                written.outputs[mount.output] = below
             # Without layers, the runtime would look for the source on the host. It binds a single one as it is, so an
             # image's whiteouts would be visible.
             if len(below) < 2 and all(map(is_layer, below)):
                 below = (request.new_snapshot(), *below)
                 await self._trees.write(below[0], {})
             return {**entry, "lowers": list(await self._trees.directories(below))}
-        written = request.new_snapshot()
-        rootfs = await self._trees.begin(written, below, bare=True)
+        snapshot = request.new_snapshot()
+        rootfs = await self._trees.begin(snapshot, below, bare=True)
+        written.mounts.setdefault(mount.dest, (*below, snapshot))
         if mount.has_output:
-            outputs[mount.output] = (*below, written)
+            written.outputs[mount.output] = (*below, snapshot)
         return {**entry, "lowers": list(rootfs.lowers), "upper": rootfs.upper, "work": rootfs.work}
 
     async def _secret(self, mount: Mount, request: StepRequest, secrets: SecretDirectory) -> Mapping[str, Any] | None:
@@ -349,6 +397,7 @@ class ProcessFailedError(DriverError):
 
     Attributes:
         files: The tree in which the user can look for the reason; empty if there is none.
+        process: Its mounts for `buildx debug`; None if they were not kept.
     """
 
     def __init__(self, args: Sequence[str], code: int, *, out_of_memory: bool) -> None:
@@ -357,6 +406,13 @@ class ProcessFailedError(DriverError):
         super().__init__("build", f"process {command} did not complete successfully: {end}", exit_code=code)
         self.command = " ".join(args)
         self.files: Tree = ()
+        self.process: FailedProcess | None = None
+
+    @property
+    def snapshots(self) -> set[str]:
+        """The snapshots that must stay until the build has ended."""
+        trees = (self.files, *(self.process.after if self.process else ()))
+        return {snapshot for tree in trees for snapshot in tree or ()}
 
 
 def _secret_name(mount: Mount) -> str:
@@ -370,6 +426,11 @@ def _permissions(options: SecretOptions) -> Permissions:
 def _from_sources(name: str, destination: str, *, readonly: bool) -> dict[str, object]:
     """Return an entry of an OCI spec for a file in `StepProcess.sources_fd`."""
     return {**bind_mount("secret", destination, readonly=readonly), "subpath": name, "from_sources": True}
+
+
+def _with_absolute_mounts(operation: Exec) -> Exec:
+    directory = operation.process.cwd if operation.process else "/"
+    return replace(operation, mounts=tuple(_absolute(mount, directory) for mount in operation.mounts))
 
 
 def _absolute(mount: Mount, directory: str) -> Mount:

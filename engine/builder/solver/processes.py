@@ -7,7 +7,7 @@ import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import trio
@@ -26,7 +26,7 @@ from engine.builder.drivers import StepDrivers
 from engine.builder.solver.step_networks import StepNetworks
 from engine.builder.tasks import BuildTasks
 from engine.config.daemon import DaemonConfig
-from engine.drivers.interfaces.runtime import Exit, Launch, LogSpec, RootFilesystem, Stdio
+from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.eventlog.store import StateStore
 from engine.formats.oci import spec as oci
 from engine.lib.errors import DriverError
@@ -36,14 +36,36 @@ from engine.reactors.container.oci_process import ProcessInput, ProcessSpecs
 from engine.reactors.container.output.attached import run_attached
 
 DRAIN_S, KILL_TIMEOUT_S = 2.0, 10.0
+CONSOLE_DRAIN_S = 30.0
+"""How long a client may take to read the last output of an interactive process."""
 HOSTNAME = "buildkitsandbox"
-DEFAULT_VARIABLES = ("PATH=", "HOME=")
-"""The default variables of a step; a container also has HOSTNAME."""
+DEFAULT_VARIABLES = ("PATH=", "HOME=", "TERM=")
+"""The default variables of a step; it has TERM only with a terminal. A container also has HOSTNAME."""
 _FRAME_HEAD_BYTES, _READ_BYTES = 8, 1 << 16
 _STDOUT, _STDERR = 1, 2
 
 OnOutput = Callable[[int, bytes], None]
 """Receives output: 1 for stdout, 2 for stderr, and the bytes."""
+
+
+class RunningProcess(msgspec.Struct, frozen=True, kw_only=True):
+    """A process that has started. `exec_id` is "" for the first one of its `launch`."""
+
+    launch: Launch
+    pid: int
+    exec_id: str = ""
+
+
+class Console(Protocol):
+    """The client's side of an interactive process."""
+
+    is_terminal: bool
+
+    def on_start(self, process: RunningProcess) -> None: ...
+
+    async def relay(self, pipes: Pipes) -> None:
+        """Pass input and output on, until the output ends."""
+        ...
 
 
 class StepProcess(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +78,7 @@ class StepProcess(msgspec.Struct, frozen=True, kw_only=True):
         mounts: Entries of an OCI spec, in the order of creation.
         host: Limits and other settings.
         converse: Gets its stdin and stdout; only stderr is its output then.
+        console: Gets all of its streams.
     """
 
     build_id: str
@@ -75,6 +98,7 @@ class StepProcess(msgspec.Struct, frozen=True, kw_only=True):
     extra_hosts: tuple[str, ...] = ()
     host: HostConfig = HostConfig()
     converse: Callable[[ByteStream], Awaitable[None]] | None = None
+    console: Console | None = None
 
 
 def generated_files(*, is_classic: bool) -> tuple[str, ...]:
@@ -107,6 +131,7 @@ class StepProcesses:
         self._host_profile = host_profile
         self._exits: dict[str, Exit] = {}
         self._waiting: dict[str, trio.Event] = {}
+        self._waiting_execs: dict[str, trio.Event] = {}
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -115,10 +140,10 @@ class StepProcesses:
 
     def ended(self, exited: Exit) -> bool:
         """Take note of an exit, and return whether it was a step's process."""
-        event = self._waiting.get(exited.container_id)
+        event = self._waiting_execs.get(exited.exec_id) if exited.exec_id else self._waiting.get(exited.container_id)
         if event is None:
             return False
-        self._exits[exited.container_id] = exited
+        self._exits[exited.exec_id or exited.container_id] = exited
         event.set()
         return True
 
@@ -139,12 +164,13 @@ class StepProcesses:
             )
             async with sandbox as (netns_fd, path, endpoints):
                 spec = await self._spec(process, endpoints, path)
+                stdio = _stdio(process.console, has_input=process.converse is not None)
                 launch = Launch(
                     container_id=process.step_id,
                     run=1,
                     spec=spec,
                     rootfs=process.rootfs,
-                    stdio=Stdio(open_stdin=process.converse is not None, stdin_once=process.converse is not None),
+                    stdio=stdio,
                     log=LogSpec(driver="none"),
                     netns_fd=netns_fd,
                     namespace_owners=namespace_owners,
@@ -153,11 +179,11 @@ class StepProcesses:
                 exited = await run_attached(
                     self._drivers.streams,
                     launch.container_id,
-                    partial(self._run_to_exit, launch),
+                    partial(self._run_to_exit, launch, process.console),
                     partial(self._read_output, process, on_output),
-                    stdin=process.converse is not None,
+                    stdin=stdio.open_stdin,
                     multiplexed=True,
-                    drain_s=DRAIN_S,
+                    drain_s=CONSOLE_DRAIN_S if process.console else DRAIN_S,
                 )
                 await self._report_egress(process, on_output)
                 return exited
@@ -178,6 +204,56 @@ class StepProcesses:
         finally:
             with trio.CancelScope(shield=True):
                 await self.tasks.run_or_retry(f"address {process.step_id}", partial(execute, *releases, cause=cause))
+
+    async def run_beside(self, first: RunningProcess, process: ContainerConfig, console: Console) -> Exit:
+        """Run another interactive process in the namespaces of one that runs, and with its privileges.
+
+        Of `process`, only the command, the variables, the directory and the user count. If this is cancelled, the
+        process is killed. Raises DriverError if it did not start.
+        """
+        runtime = self._drivers.runtime
+        step_id = first.launch.container_id
+        identity = await self._specs.identity_in(step_id, first.pid, first.launch.rootfs, process.user)
+        defaults = oci.environment((), "", identity.home, tty=console.is_terminal)
+        spec = {
+            **first.launch.spec["process"],
+            "args": list(process.cmd or ()),
+            "cwd": process.working_dir or "/",
+            "env": _environment(process.env or (), defaults),
+            "user": oci.user(identity, None),
+            "terminal": console.is_terminal,
+        }
+        exec_id = self._store.entropy.hex_id()
+        launch = ExecLaunch(
+            exec_id=exec_id, container_id=step_id, container_pid=first.pid, process=spec, stdio=_stdio(console)
+        )
+        ended = self._waiting_execs[exec_id] = trio.Event()
+
+        async def run_to_exit() -> Exit:
+            console.on_start(msgspec.structs.replace(first, pid=await runtime.execute(launch), exec_id=exec_id))
+            await ended.wait()
+            return self._exits[exec_id]
+
+        async def read(sock: trio.socket.SocketType) -> None:
+            await console.relay(Pipes(trio.SocketStream(sock), lambda _stream, _data: None))
+
+        try:
+            streams = self._drivers.streams
+            return await run_attached(
+                streams, step_id, run_to_exit, read, exec_id=exec_id, stdin=True, multiplexed=True, drain_s=DRAIN_S
+            )
+        finally:
+            del self._waiting_execs[exec_id]  # An exit that comes later is forgotten like that of any unknown exec.
+            with trio.CancelScope(shield=True), contextlib.suppress(DriverError):
+                if self._exits.pop(exec_id, None) is None:
+                    await runtime.signal(step_id, SIGKILL, exec_id=exec_id)
+                await runtime.forget(step_id, first.launch.run, exec_id=exec_id)
+
+    async def signal(self, process: RunningProcess, number: int) -> None:
+        await self._drivers.runtime.signal(process.launch.container_id, number, exec_id=process.exec_id)
+
+    async def resize(self, process: RunningProcess, rows: int, columns: int) -> None:
+        await self._drivers.streams.resize(process.launch.container_id, rows, columns, exec_id=process.exec_id)
 
     async def cdi_devices(self) -> dict[str, dict[str, object]]:
         """Return the host's CDI devices by name, each with its annotations."""
@@ -201,7 +277,9 @@ class StepProcesses:
             await self._store.report("build", f"step:{process.step_id}", report)
 
     async def _read_output(self, process: StepProcess, on_output: OnOutput, sock: trio.socket.SocketType) -> None:
-        pipes = _Pipes(trio.SocketStream(sock), on_output)
+        pipes = Pipes(trio.SocketStream(sock), on_output)
+        if process.console is not None:
+            await process.console.relay(pipes)
         if process.converse is not None:
             await process.converse(pipes)
             with trio.move_on_after(DRAIN_S):
@@ -230,6 +308,7 @@ class StepProcesses:
                 working_dir=process.directory,
                 hostname=process.hostname or HOSTNAME,
                 user=process.user,
+                tty=process.console is not None and process.console.is_terminal,
             ),
             env=process.env,
             host=msgspec.structs.replace(process.host, cgroupns_mode=cgroupns),
@@ -277,19 +356,21 @@ class StepProcesses:
 
     # -- the process itself --------------------------------------------------------------------------------------------
 
-    async def _run_to_exit(self, launch: Launch) -> Exit:
+    async def _run_to_exit(self, launch: Launch, console: Console | None) -> Exit:
         runtime = self._drivers.runtime
         step_id = launch.container_id
         has_started = True  # also if it is cancelled now, because the process may run then
         try:
             try:
-                await runtime.start(launch)
+                pid = await runtime.start(launch)
             except DriverError as error:
                 has_started = False
                 if error.errno == errno.ENOEXEC:
                     hint = "a program for another platform needs an emulator on the host (qemu-user-static)"
                     raise DriverError("build", f"{error.message}: {hint}") from error
                 raise
+            if console is not None:
+                console.on_start(RunningProcess(launch=launch, pid=pid))
             await self._waiting[step_id].wait()
             with trio.move_on_after(DRAIN_S):
                 await self._drivers.streams.drained(step_id, launch.run)
@@ -303,6 +384,11 @@ class StepProcesses:
                 await self.tasks.run_or_retry(f"process {step_id}", partial(runtime.forget, step_id, launch.run))
 
 
+def _stdio(console: Console | None, *, has_input: bool = False) -> Stdio:
+    is_open = has_input or console is not None
+    return Stdio(tty=console is not None and console.is_terminal, open_stdin=is_open, stdin_once=is_open)
+
+
 def _environment(own: Sequence[str], of_container: Sequence[str], of_devices: Sequence[str] = ()) -> list[str]:
     """Return the variables of a step. Those of its devices win, as in a container."""
     device_names = {variable.partition("=")[0] for variable in of_devices}
@@ -312,10 +398,10 @@ def _environment(own: Sequence[str], of_container: Sequence[str], of_devices: Se
     return [*variables, *(variable for variable in defaults if variable.partition("=")[0] not in names)]
 
 
-class _Pipes:
+class Pipes:
     """Stdin and stdout of a process as a ByteStream, over Docker's multiplexed stream.
 
-    Stderr goes to `on_output`.
+    `receive_some` passes stderr to `on_output`.
     """
 
     def __init__(self, stream: trio.SocketStream, on_output: OnOutput) -> None:
@@ -326,20 +412,29 @@ class _Pipes:
     async def send_all(self, data: bytes) -> None:
         await self._stream.send_all(data)
 
+    async def send_eof(self) -> None:
+        await self._stream.send_eof()
+
     async def receive_some(self, max_bytes: int) -> bytes:
+        while frame := await self.next_frame():
+            stream, data = frame
+            if stream == _STDOUT and data:
+                return data
+            self._on_output(stream, data)
+        return b""
+
+    async def next_frame(self) -> tuple[int, bytes] | None:
+        """Return the next output with its stream, 1 or 2; None at the end."""
         buffer = self._buffer
         while True:
             end = _FRAME_HEAD_BYTES + int.from_bytes(buffer[4:_FRAME_HEAD_BYTES], "big")
             if len(buffer) >= end:
-                stream = buffer[0]
+                stream = min(buffer[0], _STDERR)  # 3 is the error of a stream that was cut
                 data = bytes(buffer[_FRAME_HEAD_BYTES:end])
                 del buffer[:end]
-                if stream == _STDOUT and data:
-                    return data
-                self._on_output(min(stream, _STDERR), data)  # 3 is the error of a stream that was cut
-                continue
+                return stream, data
             with contextlib.suppress(trio.BrokenResourceError):  # the process has ended without reading its input
-                if more := await self._stream.receive_some(max_bytes):
+                if more := await self._stream.receive_some(_READ_BYTES):
                     buffer += more
                     continue
-            return b""
+            return None

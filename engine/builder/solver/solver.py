@@ -596,7 +596,7 @@ class Solver:
             await trio.lowlevel.checkpoint_if_cancelled()  # The log ignores the result of a build that has ended.
         except BaseException as error:
             message = shortened(without_arguments(_error_message(error), build.options))
-            kept = error.files if isinstance(error, ProcessFailedError) else ()
+            kept = error.snapshots if isinstance(error, ProcessFailedError) else set()
             for waiting, _ in running.builds:
                 waiting.snapshots.update(kept)
             with trio.CancelScope(shield=True):

@@ -321,7 +321,7 @@ def _used_inputs(operation: Operation, inputs: int) -> Iterator[int]:
     """Yield the indexes of inputs that an operation uses. Raises Rejected for an incomplete operation."""
     match operation:
         case Exec():
-            _check_exec(operation)
+            check_exec(operation)
             yield from (mount.input for mount in operation.mounts)
         case File():
             yield from _inputs_of_actions(operation.actions, inputs)
@@ -342,7 +342,8 @@ def _used_inputs(operation: Operation, inputs: int) -> Iterator[int]:
                 raise _invalid("source identifier can't be empty")
 
 
-def _check_exec(operation: Exec) -> None:
+def check_exec(operation: Exec) -> None:
+    """Raise Rejected(INVALID) for a malformed process. The indexes of its inputs are not checked."""
     if operation.process is None:
         raise _invalid("invalid exec op with no meta")
     if not operation.process.args:

@@ -118,6 +118,8 @@ ELSEWHERE = {
     "exec.mount.cache exec.mount.cache.sharing": "test_cache_mounts_outlive_builds_and_are_in_no_image",
     "exec.mount.secret exec.secretenv": "test_secrets_are_available_to_a_step_and_never_stored",
     "exec.meta.cdi": "test_a_step_gets_the_devices_that_its_client_allows",
+    "gateway.exec": "test_a_shell_opens_in_the_failed_step_with_its_mounts",
+    "gateway.exec.extrahosts gateway.exec.secretenv gateway.exec.signals": "test_a_container_of_a_build_has_pipes",
     "exec.mount.ssh": "test_an_ssh_agent_answers_a_step",
     "mergeop diffop source.buildop.llbfilename": "test_the_socket_serves_graphs_and_requests_on_one_connection",
     "platform returnmap proto.refarray exporter.image.attestations": "test_several_platforms_are_one_index",

@@ -111,9 +111,11 @@ async def be_the_frontend(connection: socket.socket) -> None:
     stolen = step(op.Source(identifier="local://context", attributes={"local.session": "other"}))
     layout = f"oci-layout://docker.io/library/a@sha256:{'0' * 64}"
     async with calling(trio.SocketStream(trio.socket.from_stdlib_socket(connection))) as caller:
-        for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune", f"{SERVICE}/NewContainer"):
+        for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune"):
             with pytest.raises(Status, match="unknown method"):
                 await caller.call(method, b"")
+        with pytest.raises(Status, match="only the client may start a container"):
+            await caller.call(f"{SERVICE}/NewContainer", b"")
         for hostile, message in (
             (run("true", security=op.Security.INSECURE), "security.insecure is not allowed"),
             (run("true", network=op.Network.HOST), "network.host is not allowed"),

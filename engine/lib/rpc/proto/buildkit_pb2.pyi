@@ -2012,6 +2012,250 @@ class StatRequest(_message.Message):
 Global___StatRequest: _TypeAlias = StatRequest  # noqa: Y015
 
 @_typing.final
+class NewContainerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    MOUNTS_FIELD_NUMBER: _builtins.int
+    NETWORK_FIELD_NUMBER: _builtins.int
+    EXTRA_HOSTS_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    network: _builtins.int
+    hostname: _builtins.str
+    @_builtins.property
+    def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_llb_pb2.Mount]: ...
+    @_builtins.property
+    def extra_hosts(self) -> _containers.RepeatedCompositeFieldContainer[_llb_pb2.HostAddress]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        mounts: _abc.Iterable[_llb_pb2.Mount] | None = ...,
+        network: _builtins.int = ...,
+        extra_hosts: _abc.Iterable[_llb_pb2.HostAddress] | None = ...,
+        hostname: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["extra_hosts", b"extra_hosts", "hostname", b"hostname", "id", b"id", "mounts", b"mounts", "network", b"network"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NewContainerRequest: _TypeAlias = NewContainerRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseContainerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseContainerRequest: _TypeAlias = ReleaseContainerRequest  # noqa: Y015
+
+@_typing.final
+class ExecMessage(_message.Message):
+    """Both directions of `ExecProcess`, which carries all processes of a client."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    INIT_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
+    RESIZE_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    EXIT_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    SIGNAL_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.str
+    @_builtins.property
+    def init(self) -> Global___ExecInit: ...
+    @_builtins.property
+    def file(self) -> Global___ExecData: ...
+    @_builtins.property
+    def resize(self) -> Global___ExecSize: ...
+    @_builtins.property
+    def started(self) -> Global___ExecMark: ...
+    @_builtins.property
+    def exit(self) -> Global___ExecExit: ...
+    @_builtins.property
+    def done(self) -> Global___ExecMark: ...
+    @_builtins.property
+    def signal(self) -> Global___ExecSignal: ...
+    def __init__(
+        self,
+        *,
+        process_id: _builtins.str = ...,
+        init: Global___ExecInit | None = ...,
+        file: Global___ExecData | None = ...,
+        resize: Global___ExecSize | None = ...,
+        started: Global___ExecMark | None = ...,
+        exit: Global___ExecExit | None = ...,
+        done: Global___ExecMark | None = ...,
+        signal: Global___ExecSignal | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "exit", b"exit", "file", b"file", "init", b"init", "kind", b"kind", "resize", b"resize", "signal", b"signal", "started", b"started"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "exit", b"exit", "file", b"file", "init", b"init", "kind", b"kind", "process_id", b"process_id", "resize", b"resize", "signal", b"signal", "started", b"started"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["init", "file", "resize", "started", "exit", "done", "signal"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+
+Global___ExecMessage: _TypeAlias = ExecMessage  # noqa: Y015
+
+@_typing.final
+class ExecInit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTAINER_ID_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
+    FDS_FIELD_NUMBER: _builtins.int
+    TTY_FIELD_NUMBER: _builtins.int
+    SECURITY_FIELD_NUMBER: _builtins.int
+    SECRET_ENV_FIELD_NUMBER: _builtins.int
+    container_id: _builtins.str
+    tty: _builtins.bool
+    security: _builtins.int
+    @_builtins.property
+    def process(self) -> _llb_pb2.Process: ...
+    @_builtins.property
+    def fds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def secret_env(self) -> _containers.RepeatedCompositeFieldContainer[_llb_pb2.SecretVariable]: ...
+    def __init__(
+        self,
+        *,
+        container_id: _builtins.str = ...,
+        process: _llb_pb2.Process | None = ...,
+        fds: _abc.Iterable[_builtins.int] | None = ...,
+        tty: _builtins.bool = ...,
+        security: _builtins.int = ...,
+        secret_env: _abc.Iterable[_llb_pb2.SecretVariable] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["process", b"process"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "fds", b"fds", "process", b"process", "secret_env", b"secret_env", "security", b"security", "tty", b"tty"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecInit: _TypeAlias = ExecInit  # noqa: Y015
+
+@_typing.final
+class ExecData(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FD_FIELD_NUMBER: _builtins.int
+    EOF_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    fd: _builtins.int
+    eof: _builtins.bool
+    data: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        fd: _builtins.int = ...,
+        eof: _builtins.bool = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "eof", b"eof", "fd", b"fd"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecData: _TypeAlias = ExecData  # noqa: Y015
+
+@_typing.final
+class ExecSize(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROWS_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    rows: _builtins.int
+    columns: _builtins.int
+    def __init__(
+        self,
+        *,
+        rows: _builtins.int = ...,
+        columns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecSize: _TypeAlias = ExecSize  # noqa: Y015
+
+@_typing.final
+class ExecMark(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecMark: _TypeAlias = ExecMark  # noqa: Y015
+
+@_typing.final
+class ExecExit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    code: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Failure: ...
+    def __init__(
+        self,
+        *,
+        code: _builtins.int = ...,
+        error: Global___Failure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecExit: _TypeAlias = ExecExit  # noqa: Y015
+
+@_typing.final
+class ExecSignal(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecSignal: _TypeAlias = ExecSignal  # noqa: Y015
+
+@_typing.final
 class StatResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
