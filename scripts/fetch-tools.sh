@@ -5,6 +5,7 @@
 #   docker            the CLI, unless one of version 28 is on PATH; version 26 if no newer one can be fetched
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   a current Compose and buildx from conda-forge, if the machine has micromamba: Debian's lack newer features
+#   weed              SeaweedFS from conda-forge, a server with the protocol of S3
 #   cosign            signs images
 #   restic            backs up a project, also to OpenSSH's sftp-server
 #   skopeo, dockerd   other programs with which images are exchanged
@@ -181,6 +182,7 @@ fetch_restic() {
 fetch_restic || echo "no restic of version 0.18: the tests of backups need one on PATH" >&2
 [ "${1:-}" != core ] || exit 0
 
+fetch_current seaweedfs=4.18 weed || echo "no micromamba, or no SeaweedFS: the tests of caches in S3 will be skipped" >&2
 fetch openssh-sftp-server usr/lib/openssh/sftp-server
 .venv/bin/python -c 'from tests.crash.stack import image_archive; image_archive()' ||
     echo "no image with PostgreSQL: the drill of a backup will be skipped" >&2

@@ -124,7 +124,7 @@ def configure_logging(config: DaemonConfig) -> None:
     handler.setFormatter(JsonFormatter() if config.log_format == "json" else LineFormatter())
     logging.basicConfig(level=log_level(config), handlers=[handler])
     # These libraries log URLs and headers, which may contain tokens.
-    for library in ("httpx", "httpcore", "hpack"):
+    for library in ("httpx", "httpcore", "hpack", "botocore"):
         logging.getLogger(library).setLevel(logging.WARNING)
 
 

@@ -49,7 +49,10 @@ FILES = {
 }
 """Below the prefix, each with its source."""
 AWS_SERVICES = frozenset({"logs", "signin", "sso", "sso-oidc", "sts"})
-"""The driver awslogs and botocore's search for credentials call these. The others are a quarter of all files."""
+"""The driver awslogs and botocore's search for credentials call these. The others are a quarter of all files.
+
+Build caches in S3 use only botocore's signatures and its list of regions, which belong to no service.
+"""
 SITE_PACKAGES = f"{UNPACKED}/{interpreter.STANDARD_LIBRARY}/site-packages"
 DOCUMENTS = "share/doc/ishmael"
 

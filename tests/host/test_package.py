@@ -12,8 +12,11 @@ import pytest
 from scripts.package.debian import PACKAGE_VERSION
 from tests.host.private_services import ADDRESS, GOOGLE, Services, private_services
 from tests.host.steps import ENGINE, MARKS, package
+from tests.support.builds.classic import write
+from tests.support.clients.buildx import install_current_buildx
 from tests.support.engine import ROOT
-from tests.support.servers.systemd_host import RELEASES, SystemdHost, running_host
+from tests.support.servers.s3 import running_s3
+from tests.support.servers.systemd_host import RELEASES, HostDaemon, SystemdHost, running_host
 
 pytestmark = MARKS
 PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
@@ -130,6 +133,18 @@ def test_a_log_service_gets_output(
     flags = " ".join(f"--log-opt {option}" for option in options.split())
     host.out(f"docker run --rm --log-driver {driver} {flags} busybox echo ahoy")
     services.wait_for_request(method, "ahoy")
+
+
+def test_a_build_cache_is_kept_in_s3(host: SystemdHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The package has only a part of botocore's data."""
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    daemon = HostDaemon(host)
+    install_current_buildx(daemon)
+    context = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN touch /file\n"})
+    with running_s3(f"{host.name}-far", tmp_path, ADDRESS) as bucket:
+        daemon.cli("build", f"--cache-to={bucket.cache}", str(context))
+        daemon.post("/build/prune?all=1")
+        assert "CACHED" in daemon.cli("build", "--progress=plain", f"--cache-from={bucket.cache}", str(context)).stderr
 
 
 @pytest.mark.parametrize("release", RELEASES)

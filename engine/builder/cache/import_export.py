@@ -1,4 +1,4 @@
-"""`--cache-from` and `--cache-to`: the cache of a build in an image, a registry, a folder, or GitHub Actions.
+"""`--cache-from` and `--cache-to`: the cache of a build in an image, a registry, a folder, S3 or GitHub Actions.
 
 An import reads only the list of steps (engine/builder/documents/cache_format.py). The solver fetches the layers of a
 step when it needs its files. An export lists all steps, with the layers of the result (`mode=min`) or of all stages
@@ -20,6 +20,7 @@ from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
 from engine.builder.concurrency import together
 from engine.builder.content.actions_store import ActionsStore
+from engine.builder.content.s3_store import open_s3_store
 from engine.builder.content.stores import ClientStore, Content, RegistryStore, Store, read_document
 from engine.builder.documents.cache_format import (
     CONFIG_TYPE,
@@ -36,6 +37,7 @@ from engine.builder.documents.cache_format import (
 )
 from engine.builder.documents.manifests import layer_entry, rendered
 from engine.builder.documents.outputs import CacheOutput, Exporter
+from engine.builder.documents.s3_options import s3_options_of
 from engine.builder.exporters.image import ImagePacker
 from engine.builder.progress import VertexProgress
 from engine.builder.results import ImportedStep
@@ -49,7 +51,7 @@ from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.reactors.image.reactor import ImageReactor
 
 INLINE = "inline"
-BACKENDS = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
+BACKENDS = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache", "s3": "Amazon S3"}
 """The types of separate caches, with their names in the progress."""
 MANIFESTS_MAX = 32
 OLD_EXPORT = "WARNING: ignoring a cache that Ishmael 0.4.0 or earlier has exported, whose layers may not fit together\n"
@@ -63,6 +65,8 @@ def check_cache_output(output: CacheOutput) -> None:
         raise Rejected(Reason.INVALID, f"an inline cache cannot have cache mounts: use {', '.join(BACKENDS)}")
     if output.backend.type == "registry":
         parse(output.backend.attributes.get("ref", ""))
+    if output.backend.type == "s3":
+        s3_options_of(output.backend.attributes)
 
 
 class CacheTransfers:
@@ -100,6 +104,8 @@ class CacheTransfers:
             )
         if backend.type == "gha":
             return ActionsStore(self._registry, attributes, self._store.entropy.hex_id())
+        if backend.type == "s3":
+            return await open_s3_store(self._registry, s3_options_of(attributes), self._store.clock)
         raise _unknown(backend)
 
     # -- importing -----------------------------------------------------------------------------------------------------
@@ -113,7 +119,8 @@ class CacheTransfers:
         has_old_cache = False
         for backend in backends:
             attributes = backend.attributes
-            name = attributes.get("ref") or f"{backend.type}:{attributes.get('digest') or attributes.get('scope', '')}"
+            place = "/".join(filter(None, map(attributes.get, ("digest", "scope", "bucket", "name"))))
+            name = attributes.get("ref") or f"{backend.type}:{place}"
             if repr(backend) not in build.imports.caches:
                 build.imports.caches.add(repr(backend))
                 title = f"importing cache manifest from {name}"

@@ -16,13 +16,13 @@ import msgspec
 
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.builder.content.stores import Chunks, read_small
+from engine.builder.content.stores import Chunks, closed_after, read_small, resumed
 from engine.builder.documents.outputs import invalid
 from engine.drivers.interfaces.registry import Registry, WebRequest, WebStatusError
 from engine.drivers.interfaces.storage import chunks_of
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import json_matching, regexp
-from engine.lib.retries import Retries, retried
+from engine.lib.retries import retried
 
 _SERVICE = "twirp/github.actions.results.api.v1.CacheService"
 _VERSION = hashlib.sha256(b"ishmael").hexdigest()
@@ -83,22 +83,11 @@ class ActionsStore:
         response = await self._find(key)
         if not response.ok:
             raise DriverError("cache", f"{key}: not found", kind=ErrorKind.NOT_FOUND)
-        retries = Retries()
-        delivered = 0
-        while True:
-            position = 0  # Each attempt reads from the start, and skips what an earlier one has delivered.
-            try:
-                async for chunk in self._request(response.signed_download_url, {}, WebRequest()):
-                    position += len(chunk)
-                    if position > delivered:
-                        yield chunk[delivered - position :]
-                        delivered = position
-                        retries.reset()
-            except DriverError as error:
-                if not (error.retriable and await retries.wait(error)):
-                    raise
-            else:
-                return
+        async with closed_after(
+            resumed(partial(self._request, response.signed_download_url, {}, WebRequest()))
+        ) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
     async def _save(self, prefix: str, size: int, chunks: Chunks) -> None:
         # A request whose answer was lost may have reserved its key for good, so each attempt takes another one.

@@ -4,7 +4,7 @@ Nothing that they send is trusted: documents have a maximal size, and everything
 containerd api/services/content/v1, moby/buildkit session/content.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Protocol, cast
@@ -20,6 +20,7 @@ from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore, LayerStore, StoredLayer, VerifiedLayer, chunks_of
 from engine.lib.concurrency.keyed_tasks import KeyedLimiters
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.retries import BACKOFF_S, Retries
 from engine.lib.rpc import grpc
 from engine.lib.rpc.messages import encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
@@ -188,6 +189,29 @@ async def read_small(source: AsyncIterator[bytes], name: str) -> bytes:
             if len(body) > DOCUMENT_BYTES_MAX:
                 raise DriverError("read", f"{name} is larger than {DOCUMENT_BYTES_MAX} bytes", kind=ErrorKind.INVALID)
     return bytes(body)
+
+
+async def resumed(
+    download: Callable[[], AsyncIterator[bytes]], backoff_s: Sequence[float] = BACKOFF_S
+) -> AsyncIterator[bytes]:
+    """Yield a download that is repeated after errors that may pass. Each attempt skips what was delivered before."""
+    retries = Retries(backoff_s)
+    delivered = 0
+    while True:
+        position = 0
+        try:
+            async with closed_after(download()) as chunks:
+                async for chunk in chunks:
+                    position += len(chunk)
+                    if position > delivered:
+                        yield chunk[delivered - position :]
+                        delivered = position
+                        retries.reset()
+        except DriverError as error:
+            if not (error.retriable and await retries.wait(error)):
+                raise
+        else:
+            return
 
 
 def closed_after(chunks: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes]]:

@@ -5,6 +5,7 @@ The lists have BuildKit's attributes, those that its clients add, and the engine
 
 from collections.abc import Iterable, Iterator
 
+from engine.builder.documents import s3_options
 from engine.builder.documents.outputs import FILES, Exporter, invalid, is_annotation
 
 _COMPRESSION = "compression compression-level force-compression"
@@ -21,6 +22,7 @@ _OF_CACHES = {
     "inline": [],
     "local": "dest digest reset src tag".split(),
     "registry": "ref registry.insecure".split(),
+    "s3": s3_options.ATTRIBUTES,
 }
 _NAME_LENGTH_MAX = 64
 

@@ -90,8 +90,8 @@ GRAPH_CAPABILITIES = (
     "file.rm.nofollowsymlink source.git.fetchbycommit exec.meta.cdi "
     "exec.meta.removemountstubs.recursive source.policy.session gc.freespacefilter cache.gha cache.s3 cache.azblob"
 ).split()
-"""buildx drops a cache silently unless its type is named here. With `cache.s3` and `cache.azblob` it passes on the
-engine's refusal. `soruce` is BuildKit's spelling. docs/reference/builds.md lists the capabilities that are left out."""
+"""buildx drops a cache silently unless its type is named here. With `cache.azblob` it passes on the engine's
+refusal. `soruce` is BuildKit's spelling. docs/reference/builds.md lists the capabilities that are left out."""
 
 
 class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):

@@ -63,6 +63,7 @@ class WebContent(msgspec.Struct, frozen=True, kw_only=True):
         modified_at_ns: The time of its last change.
         filename: What the server suggests in `Content-Disposition`. It may be any text.
         is_unchanged: The answer to a conditional request is 304, and has no content.
+        status: The HTTP status, below 400. A redirect that cannot be followed has its own.
     """
 
     size: int
@@ -71,6 +72,7 @@ class WebContent(msgspec.Struct, frozen=True, kw_only=True):
     etag: str = ""
     filename: str = ""
     is_unchanged: bool = False
+    status: int = 200
 
 
 class WebConnectError(DriverError):

@@ -48,6 +48,7 @@ async def download(
                 etag=response.headers.get("etag", ""),
                 filename=_filename(response),
                 is_unchanged=response.status_code == httpx.codes.NOT_MODIFIED,
+                status=response.status_code,
             )
     except (httpx.ConnectError, httpx.ConnectTimeout) as error:
         failure = unreachable(error, url, "download")

@@ -225,7 +225,7 @@ class Transport:
 
 def _is_private(header: str) -> bool:
     """Whether a header of a request is only for the host to which it was first sent."""
-    return header.lower() == "authorization" or header.lower().startswith("x-meta-")
+    return header.lower() in ("authorization", "x-amz-security-token") or header.lower().startswith("x-meta-")
 
 
 async def _admitted_addresses(url: httpx.URL, guard: Guard) -> tuple[str, ...]:

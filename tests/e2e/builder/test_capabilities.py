@@ -105,7 +105,8 @@ ELSEWHERE = {
     "source.local.unique source.local.sharedkeyhint": "test_only_the_changed_files_of_a_context_are_sent",
     "source.http source.http.checksum": "test_add_downloads_files_from_urls",
     "source.git source.git.fullurl source.git.subdir": "test_a_context_is_a_repository",
-    "cache.s3 cache.azblob": "test_an_output_that_cannot_be_written_fails_the_build",
+    "cache.s3": "test_an_empty_engine_gets_all_steps_from_a_bucket",
+    "cache.azblob": "test_an_output_that_cannot_be_written_fails_the_build",
     "source.git.httpauth": "test_a_git_server_gets_the_token_of_the_client",
     "source.git.mountsshsock": "test_a_git_server_gets_the_ssh_key_of_the_client",
     "frontend.caps": "test_a_frontend_that_lacks_a_capability_is_not_run",
@@ -147,7 +148,7 @@ def test_each_capability_of_buildkit_is_served_or_documented_as_missing() -> Non
     cells = [row.split("|")[2] for row in page.splitlines() if row.startswith("| ")]
     missing = {name for cell in cells for name in cell.split("`")[1::2]}
     announced = {*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES}
-    assert announced & missing == {"cache.s3", "cache.azblob"}, "buildx shows their refusal only if they are announced"
+    assert announced & missing == {"cache.azblob"}, "buildx shows its refusal only if it is announced"
     assert announced | missing == set(Path(__file__).with_name("buildkit_capabilities.txt").read_text().split())
 
 

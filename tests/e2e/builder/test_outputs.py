@@ -287,8 +287,8 @@ def test_rewritten_layers_are_not_offered_as_a_cache(engine: Engine, tmp_path: P
     [
         ("--output=type=image,compression=lzma", 'unsupported compression type "lzma"'),
         (
-            "--cache-to=type=s3,bucket=b,region=r,access_key_id=a,secret_access_key=s,session_token=t",
-            'caches of the type "s3" are not supported',
+            "--cache-to=type=s3,bucket=b,access_key_id=a,secret_access_key=s,session_token=t",
+            "an s3 cache needs the attribute region",
         ),
         ("--cache-to=type=azblob,account_url=http://a", 'caches of the type "azblob" are not supported'),
         ("--cache-to=type=inline,cache-mounts=true", "an inline cache cannot have cache mounts"),
