@@ -102,6 +102,18 @@ class UsedCacheMounts(msgspec.Struct, frozen=True):
     cleared: set[str] = set()
 
 
+class Misses(msgspec.Struct, frozen=True):
+    """What a build knows about why its steps were not cached, by vertex.
+
+    Attributes:
+        changed_files: The changed files of each of its contexts.
+        explained: The executed steps whose output gives the reason, and the executed steps on top of them.
+    """
+
+    changed_files: dict[Digest, ChangedFiles] = {}
+    explained: set[Digest] = set()
+
+
 class ClientCommand(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The builds of one command of a client, such as the targets of a bake. It ends when none of them runs.
 
@@ -148,8 +160,6 @@ class Build:
         """Steps from the cache that are not in the log yet, by vertex."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
-        self.changed_in: dict[Digest, ChangedFiles] = {}
-        """The changed files of each of its contexts, by vertex."""
         self.bases = Bases()
         self.vertices: dict[Digest, Future[Result]] = {}
         self.vertex_count = 0
@@ -186,8 +196,7 @@ class Build:
         self.packed: dict[tuple[str, int | None], VerifiedLayer] = {}
         """The held blobs of snapshots, by snapshot and the limit of its times."""
         self.executed: set[Digest] = set()
-        self.explained: set[Digest] = set()
-        """The executed steps whose output says why they were not cached, and the executed steps on top of them."""
+        self.misses = Misses()
         self.pins: dict[Digest, Pin] = {}
         self.solved: dict[Digest, SolvedStep] = {}
         self.images: dict[ImageID, Tree] = {}

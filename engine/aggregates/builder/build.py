@@ -46,8 +46,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         ignores_cache: The step ran because of `--no-cache`.
         settings: A short checksum of each environment variable and setting of the step's process. It is used to tell
             later which of them has changed.
-        pinned_inputs: Those of `inputs` that come from a source with a checksum or a commit, by a digest of that source
-            and of the paths that were read. With them, a later build knows the key without fetching the source.
+        pinned_inputs: The digests in `inputs` that come from a source with a checksum or a commit, by a digest of that
+            source and of the paths that were read. With them, a later build knows the key without fetching the source.
     """
 
     key: str

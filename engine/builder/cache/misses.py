@@ -65,14 +65,14 @@ class CacheMisses:
         if build.settings.is_classic:
             return
         inputs = [Digest(edge.digest) for edge in vertex.inputs]
-        if any(below in other.explained for below in inputs for other in build.builds_with(below)):
-            build.explained.add(vertex.digest)
+        if any(below in other.misses.explained for below in inputs for other in build.builds_with(below)):
+            build.misses.explained.add(vertex.digest)
         elif has_runs(vertex) and not step.name.startswith(_INTERNAL):
             # The builds of a command share a step, and the client shows its output once for all of them.
-            if not any(vertex.digest in other.explained for other in build.builds_with(vertex.digest)):
+            if not any(vertex.digest in other.misses.explained for other in build.builds_with(vertex.digest)):
                 progress = VertexProgress(build.progress, vertex.digest, self._store.clock)
                 progress.note(shortened(f"not cached: {self._reason(build, graph, vertex, step)}"))
-            build.explained.add(vertex.digest)
+            build.misses.explained.add(vertex.digest)
 
     def _reason(self, build: Build, graph: Graph, vertex: Vertex, step: Step) -> str:
         if step.ignores_cache:
@@ -139,7 +139,7 @@ def _changed_inputs(build: Build, graph: Graph, vertex: Vertex, step: Step, befo
 
 def _changed_files(build: Build, context: Digest, paths: str) -> str:
     """Name the files that differ from the last transfer of a context. Without one, name the paths that a step reads."""
-    changed = [build.changed_in[context]] if context in build.changed_in else []
+    changed = [build.misses.changed_files[context]] if context in build.misses.changed_files else []
     names = changed_below(paths.split(" "), changed)
     if names and not any(has_argument_value(name, build.options) for name in names):
         text = listed(names, changed)

@@ -203,6 +203,8 @@ class ImagePacker:
             self._layer_info(snapshot, layer.diff_id) for snapshot, layer in zip(product.tree, layers, strict=True)
         ]
         steps = self.cached_steps(build, image.graph.vertices, written) if product.cache else ()
+        # Everybody who has the image can read these, so they lack the names and checksums of other stages' variables.
+        steps = tuple(replace(step, outline=step.outline and replace(step.outline, settings={})) for step in steps)
         if product.cache == "layers":
             steps = tuple(replace(step, readings={}, outline=None) for step in steps if step.outputs)
         body = with_layers(image.config, layer_infos, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})

@@ -330,7 +330,7 @@ class Sessions:
                 changed = ChangedFiles(folder=_short_hash(key), count=received.changed, names=received.names)
             if changed is not None:
                 build.changed.append(changed)
-                build.changed_in[vertex.digest] = changed
+                build.misses.changed_files[vertex.digest] = changed
             if not received.is_new:
                 assert previous is not None, "only what was there can be unchanged"
                 snapshot = previous

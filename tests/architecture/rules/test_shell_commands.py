@@ -24,6 +24,10 @@ NOT_ADVICE = {
         "f'restic {version} is too old: version 0.18 or later is needed. {_WHERE_TO_GET_IT}'",
     ),
     ("engine.drivers.linux.network.firewall.iptables", "f' -j {chain}'"),
+    ("engine.formats.dockerfile.convert", "f\"{keyword} --unset {' '.join(names)}\""),
+    ("engine.formats.dockerfile.convert", "f'{keyword} --unset names can not be blank'"),
+    ("engine.formats.dockerfile.syntax.instructions", "f'{keyword} --unset does not accept values: {name}'"),
+    ("engine.formats.dockerfile.syntax.instructions", "f'{keyword} --unset requires at least one argument'"),
     ("engine.formats.dockerfile.syntax.lint", "'Comment for {} should follow the format: `# {} <description>`'"),
     ("replay.cli.main", "f'{arguments.command} takes one --log'"),
 }

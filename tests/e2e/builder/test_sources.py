@@ -86,8 +86,10 @@ def test_a_context_is_a_repository_an_archive_or_a_dockerfile_behind_a_url(
     git(tmp_path, "clone", "-q", "--bare", str(work), str(tmp_path / "app.git"))
     git(tmp_path / "app.git", "update-server-info")
     (tmp_path / "context.tar.gz").write_bytes(archive({"Dockerfile": DOCKERFILE, "f": "packed"}, "w:gz"))
+    (tmp_path / "context.tar.zst").write_bytes(archive({"Dockerfile": DOCKERFILE, "f": "zstd"}, "w:zst"))
     (tmp_path / "plain").write_text("FROM busybox\nRUN echo -n alone > /f\n")
     ways = {"app.git": "top", "app.git#main:sub": "below", "context.tar.gz": "packed", "plain": "alone"}
+    ways["context.tar.zst"] = "zstd"
     for place, text in ways.items():
         engine.cli("build", "-t", "far", f"{server}/{place}")
         assert engine.out("run", "--rm", "far", "cat", "/f") == text
