@@ -20,7 +20,7 @@ from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
 from engine.builder.concurrency import together
 from engine.builder.content.actions_store import ActionsStore
-from engine.builder.content.s3_store import open_s3_store
+from engine.builder.content.s3_store import open_s3_store, require_botocore
 from engine.builder.content.stores import ClientStore, Content, RegistryStore, Store, read_document
 from engine.builder.documents.cache_format import (
     CONFIG_TYPE,
@@ -67,6 +67,7 @@ def check_cache_output(output: CacheOutput) -> None:
         parse(output.backend.attributes.get("ref", ""))
     if output.backend.type == "s3":
         s3_options_of(output.backend.attributes)
+        require_botocore()
 
 
 class CacheTransfers:

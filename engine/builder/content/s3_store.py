@@ -6,6 +6,7 @@ text may repeat the credentials. Source: moby/buildkit cache/remotecache/s3, and
 
 import hashlib
 import html
+import importlib.util
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -47,17 +48,21 @@ class _Request(msgspec.Struct, frozen=True):
     size: int = 0
 
 
+def require_botocore() -> None:
+    """Raise Rejected(NOT_IMPLEMENTED) if that optional library is not installed."""
+    if importlib.util.find_spec("botocore") is None:
+        message = "an s3 cache needs the library botocore: install Ishmael with the extra aws"
+        raise Rejected(Reason.NOT_IMPLEMENTED, message)
+
+
 async def open_s3_store(web: Registry, options: S3Options, clock: Clock) -> S3Store:
-    """Return the store for a bucket. Raises Rejected(NOT_IMPLEMENTED) if botocore is not installed."""
+    """Return the store for a bucket. Raises like `require_botocore`."""
 
     def load_signer() -> Signer:  # The import is slow.
         return Signer(options)
 
-    try:
-        return S3Store(web, options, await trio.to_thread.run_sync(load_signer), clock)
-    except ImportError as error:
-        message = "an s3 cache needs the library botocore: install Ishmael with the extra aws"
-        raise Rejected(Reason.NOT_IMPLEMENTED, message) from error
+    require_botocore()
+    return S3Store(web, options, await trio.to_thread.run_sync(load_signer), clock)
 
 
 class S3Store:

@@ -352,7 +352,11 @@ class Solver:
         solved, is_cached = await self._cache.choose(build, pending.graph, pending.vertex, described)
         trees: Sequence[Tree] = ()
         if not is_cached:
-            trees = await pending.trees()
+            try:
+                trees = await pending.trees()
+            except ResultWithdrawnError:  # The steps below will run because of this one, and would hide its reason.
+                self._misses.explain(build, pending.graph, pending.vertex, solved.step)
+                raise
             # Another build may have finished the step meanwhile. A second run would not share the steps after it.
             solved, is_cached = await self._cache.choose(build, pending.graph, pending.vertex, described)
         pending.check_not_withdrawn()

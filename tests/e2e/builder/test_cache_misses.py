@@ -34,7 +34,7 @@ def reasons(engine: Engine, folder: Path, *options: str) -> dict[str, str]:
     """Build, and return the reasons by the first two words of their instructions."""
     output = build(engine, folder, *options)
     names = dict(re.findall(r"(?m)^(#\d+) \[[^]]*\] (\S+ \S+)", output))
-    lines = re.findall(r"(?m)^(#\d+) [\d.]+ not cached: (.*)", output)
+    lines = re.findall(r"(?m)^(#\d+) \S+ not cached: (.*)", output)
     assert len(lines) == len(dict(lines)), output
     return {names[number]: reason for number, reason in lines}
 
@@ -58,6 +58,20 @@ def test_an_empty_engine_compares_with_the_imported_cache(engine: Engine, projec
     assert reasons(engine, project, f"--cache-from=type=local,src={tmp_path}/cache", "--build-arg=TOKEN=abc") == {
         "RUN echo": "$TOKEN has changed",
         "COPY src": "files of the context have changed: src",
+    }
+
+
+def test_a_minimal_cache_names_the_change_and_the_step_whose_files_it_lacks(
+    engine: Engine, project: Path, tmp_path: Path
+) -> None:
+    stage = "FROM busybox AS made\nRUN touch /tool\nCOPY src /src\nRUN cat /src/* > /all\n"
+    write(project, {"Dockerfile": f"{stage}FROM scratch\nCOPY --from=made /all /\n"})
+    build(engine, project, f"--cache-to=type=local,dest={tmp_path}/cache")
+    engine.post("/build/prune?all=1")
+    write(project, {"src/app.py": "new"})
+    assert reasons(engine, project, f"--cache-from=type=local,src={tmp_path}/cache") == {
+        "COPY src": "files of the context have changed: src",
+        "RUN touch": "the imported cache lacks its files; one that is exported with mode=max has those of all stages",
     }
 
 

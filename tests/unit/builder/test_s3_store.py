@@ -1,6 +1,5 @@
 """The addresses, the attributes and the errors of caches in S3. tests/e2e has those with a real server."""
 
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -12,9 +11,11 @@ import pytest
 from trio.testing import MockClock
 
 from engine.aggregates.values.image.descriptor import descriptor_of
+from engine.builder.cache.import_export import check_cache_output
 from engine.builder.content import s3_store
 from engine.builder.content.s3_signing import Signer
 from engine.builder.content.s3_store import S3Store
+from engine.builder.documents.outputs import Exporter, cache_output_of
 from engine.builder.documents.s3_options import s3_options_of
 from engine.drivers.interfaces.registry import WebConnectError, WebContent, WebRequest, WebStatusError
 from engine.drivers.interfaces.storage import chunks_of
@@ -108,12 +109,7 @@ async def test_an_upload_that_fails_at_its_end_is_aborted(monkeypatch: pytest.Mo
     assert server.methods == ["POST", "PUT", "PUT", "POST", "DELETE"]
 
 
-def test_without_botocore_the_error_names_the_extra() -> None:
-    program = """
-import sys, trio
-sys.modules["botocore"] = None
-from engine.builder.content.s3_store import open_s3_store
-trio.run(open_s3_store, None, None, None)
-"""
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert "install Ishmael with the extra aws" in done.stderr.splitlines()[-1]
+def test_without_botocore_an_export_is_refused_before_the_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "botocore", None)
+    with pytest.raises(Rejected, match="install Ishmael with the extra aws"):
+        check_cache_output(cache_output_of(Exporter(type="s3", attributes=ATTRIBUTES)))
