@@ -1,4 +1,4 @@
-"""The backup status of one Compose project.
+"""The backup status of one project.
 
 The engine records the result of the last backup, the expected time between backups, and any unfinished restore. The
 backups themselves are in a restic repository, which only the client knows. See docs/reference/backups.md.
@@ -20,29 +20,39 @@ ALL_PROJECTS = "--all"
 Each run of it takes every project, and records a failure for those that it cannot save. So to watch this stream is to
 watch all projects, including new ones.
 """
-MountPoints = Mapping[str, tuple[str, ...]]
-"""The host's mount points at, above or below each saved folder, such as `{"/mnt/disk/photos": ("/mnt/disk",)}`."""
 
 
-class ServiceMount(msgspec.Struct, frozen=True, order=True):
-    """A mount of a Compose service, by its path in the container."""
-
-    service: str
-    path: str
-
-
-class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
-    """A bound folder that had files when a backup saved it.
+class SavedSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A volume, a folder or a single file as a backup has saved it.
 
     Attributes:
-        identity: Tells it from a later folder at the same path, as `Folder.identity` does.
-        paths: Its real path, and the sources of its binds.
-        mounts: Where the project's services have it.
+        identity: Tells it from a later source of that name, and stays the same if it is moved.
+        name: The name for messages.
+        was_emptied: It has lost all its files before, as a folder of downloads does.
+        mount_points: The host's mount points at, above or below the source.
     """
 
-    identity: str
-    paths: tuple[str, ...]
-    mounts: tuple[ServiceMount, ...]
+    source: str
+    name: str
+    identity: str = ""
+    is_writable: bool = False
+    has_files: bool = False
+    was_emptied: bool = False
+    mount_points: tuple[str, ...] = ()
+
+
+class Group(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Backups that have the same data, so that `restic forget` may keep the newer ones in place of the older ones.
+
+    Attributes:
+        name: The value of the backups' tag `group`; "" before the first backup.
+        sources: What the newest backup has saved.
+        lost: The sources of former groups that this one lacks, until they are back or the user has accepted that.
+    """
+
+    name: str = ""
+    sources: tuple[SavedSource, ...] = ()
+    lost: tuple[SavedSource, ...] = ()
 
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -83,17 +93,8 @@ class EndBackup(BackupCommand, frozen=True, kw_only=True):
     at: int
     backup_id: str = ""
     failure: str = ""
-    mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
-    folders: tuple[SavedFolder, ...] = ()
-    checked_paths: tuple[str, ...] = ()
-
-
-class ReportFolderMissing(BackupCommand, frozen=True, kw_only=True):
-    """Report that an empty folder is about to be created in place of a saved one. See `BackupFolderMissing`."""
-
-    path: str
-    former_identity: str
+    group: Group = Group()
 
 
 class BeginRestore(BackupCommand, frozen=True, kw_only=True):
@@ -111,7 +112,7 @@ class EndRestore(BackupCommand, frozen=True, kw_only=True):
 
 
 class ResetBackups(BackupCommand, frozen=True, kw_only=True):
-    pass
+    """Accept a new group if that is the only problem, and otherwise forget the project's backups."""
 
 
 class BackupsWatched(Event, frozen=True, kw_only=True):
@@ -130,31 +131,27 @@ class BackupSucceeded(Event, frozen=True, kw_only=True):
 
     Attributes:
         backup_id: The id of restic's snapshot.
-        mount_points: The host's mount points at, above or below each saved folder. If one is gone, a later backup of
-            that folder fails, unless it excludes the mount point.
-        undecided: What the backup lacks until the user has it copied or excludes it, each with these choices.
-        folders: The bound folders that had files.
-        checked_paths: The paths of earlier `backup.folder_missing` events that no longer fail backups.
+        undecided: What the backup lacks until the user has it saved or excludes it, each with these choices.
     """
 
     NAME: ClassVar[str] = "backup.succeeded"
     at: int
     backup_id: str
-    mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
-    folders: tuple[SavedFolder, ...] = ()
-    checked_paths: tuple[str, ...] = ()
+    group: Group = Group()
+
+
+class GroupAccepted(Event, frozen=True, kw_only=True):
+    """The user has accepted that the project's backups lack data which those of a former group have."""
+
+    NAME: ClassVar[str] = "backup.group_accepted"
 
 
 class BackupFolderMissing(Event, frozen=True, kw_only=True):
-    """The engine creates an empty folder for a bind mount, in place of one that had files in the last backup.
-
-    Backups of that path fail until the former folder is there, the project is restored, or its backups are reset.
-    """
+    """Version 0.8 has created an empty folder in place of a saved one. The event no longer has an effect."""
 
     NAME: ClassVar[str] = "backup.folder_missing"
     path: str
-    former_identity: str
 
 
 class BackupFailed(Event, frozen=True, kw_only=True):
@@ -186,22 +183,22 @@ class BackupsReset(Event, frozen=True, kw_only=True):
 BackupEvent = (
     BackupsWatched
     | BackupSucceeded
+    | GroupAccepted
     | BackupFolderMissing
     | BackupFailed
     | RestoreProgressed
     | RestoreEnded
     | BackupsReset
 )
-BackupCommands = WatchBackups | EndBackup | ReportFolderMissing | BeginRestore | EndRestore | ResetBackups
+BackupCommands = WatchBackups | EndBackup | BeginRestore | EndRestore | ResetBackups
 
 
 class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The backup status of one Compose project. Times are in ns, and 0 means never.
+    """The backup status of one project. Times are in ns, and 0 means never.
 
     Attributes:
         backup_id: The id of the last backup that has succeeded.
         undecided: What that backup lacks; see `BackupSucceeded`.
-        missing_folders: The identity of the former folder, by each path at which the engine has created an empty one.
         failure: Why the last backup has failed, or "".
         restored_key: The `Restore.key` of the last restore that has finished, or "".
     """
@@ -211,10 +208,8 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     watched_since: int = 0
     succeeded_at: int = 0
     backup_id: str = ""
-    mount_points: MountPoints = msgspec.field(default_factory=dict)
     undecided: tuple[str, ...] = ()
-    folders: tuple[SavedFolder, ...] = ()
-    missing_folders: Mapping[str, str] = msgspec.field(default_factory=dict)
+    group: Group = Group()
     failed_at: int = 0
     failure: str = ""
     restore: Restore | None = None
@@ -233,36 +228,27 @@ def evolve(state: BackupState, event: BackupEvent) -> BackupState:
         case BackupsWatched():
             return replace(state, every_ns=event.every_ns, watched_since=event.at)
         case BackupSucceeded():
-            return _succeeded(state, event)
+            state = replace(state, succeeded_at=event.at, backup_id=event.backup_id, failed_at=0, failure="")
+            return replace(state, undecided=event.undecided, group=event.group)
+        case GroupAccepted():
+            # The user may just have put another folder in place, so only the habits of the sources stay.
+            sources = (
+                SavedSource(source=s.source, name=s.name, was_emptied=s.was_emptied) for s in state.group.sources
+            )
+            return replace(state, group=Group(name=state.group.name, sources=tuple(sources)))
         case BackupFolderMissing():
-            return replace(state, missing_folders={**state.missing_folders, event.path: event.former_identity})
+            return state
         case BackupFailed():
             return replace(state, failed_at=event.at, failure=event.failure)
         case RestoreProgressed():
             return replace(state, restore=event.restore)
         case RestoreEnded():
             restored_key = state.restore.key if state.restore else ""
-            return replace(state, restore=None, restored_key=restored_key, missing_folders={})
+            return replace(state, restore=None, restored_key=restored_key, group=Group())
         case BackupsReset():
             return initial(state.project)
         case _:
             assert_never(event)
-
-
-def _succeeded(state: BackupState, event: BackupSucceeded) -> BackupState:
-    # A folder stays missing if this backup has excluded it, or has checked it before it went missing.
-    still_missing = {path: former for path, former in state.missing_folders.items() if path not in event.checked_paths}
-    return replace(
-        state,
-        succeeded_at=event.at,
-        backup_id=event.backup_id,
-        mount_points=event.mount_points,
-        undecided=event.undecided,
-        folders=event.folders,
-        missing_folders=still_missing,
-        failed_at=0,
-        failure="",
-    )
 
 
 def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
@@ -273,19 +259,8 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
         case EndBackup():
             if command.failure:
                 return (BackupFailed(at=command.at, failure=command.failure),)
-            return (
-                BackupSucceeded(
-                    at=command.at,
-                    backup_id=command.backup_id,
-                    mount_points=command.mount_points,
-                    undecided=command.undecided,
-                    folders=command.folders,
-                    checked_paths=command.checked_paths,
-                ),
-            )
-        case ReportFolderMissing():
-            is_new = bool(state.folders) and command.path not in state.missing_folders
-            return (BackupFolderMissing(path=command.path, former_identity=command.former_identity),) if is_new else ()
+            undecided, group = command.undecided, command.group
+            return (BackupSucceeded(at=command.at, backup_id=command.backup_id, undecided=undecided, group=group),)
         case BeginRestore():
             is_repeated = state.restore is not None and state.restore.key == command.restore_key
             restore = _restore(state, command.restore_key) if is_repeated else Restore(key=command.restore_key)
@@ -296,7 +271,8 @@ def decide(state: BackupState, command: BackupCommands) -> tuple[Event, ...]:
         case ResetBackups():
             if state == initial(state.project):
                 raise Rejected(Reason.NOT_FOUND, f"the engine knows no backup or restore of {state.project}")
-            return (BackupsReset(),)
+            is_in_doubt = state.group.lost and not (state.restore or state.failure)
+            return (GroupAccepted(),) if is_in_doubt else (BackupsReset(),)
         case _:
             assert_never(command)
 

@@ -14,7 +14,6 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
-from engine.aggregates.values.upgrade import Invocation
 from engine.lib import shell
 
 UPGRADES, BACKUPS = "upgrade", "backup"
@@ -41,14 +40,10 @@ class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """How a person has run `docker upgrade` for a project. That is their consent to `docker upgrade --all`.
 
     Attributes:
-        uid: The user of the engine's host who ran it; None for a client in a container or on the network.
-        invocation: How the project's last upgrade with Compose has called it, or None.
         timeout_ns: `--timeout`, or 0.
         has_hooks: The Compose file has hooks, which the timer could not run.
     """
 
-    uid: int | None
-    invocation: Invocation | None = None
     no_rollback: bool = False
     is_online: bool = False
     timeout_ns: int = 0

@@ -359,7 +359,7 @@ class ImagesNoted(Event, frozen=True, kw_only=True):
 
 
 class VersionsHeld(Event, frozen=True, kw_only=True):
-    """`docker upgrade` is to skip the images that version 0.6 of the engine has rolled back."""
+    """`docker upgrade` is to skip what was rolled back before a restored backup, or by version 0.6."""
 
     NAME: ClassVar[str] = "upgrade.versions_held"
     versions: tuple[Version, ...] = ()

@@ -11,7 +11,7 @@ from engine.api.backends import Backends
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import ContainerLookup
 from engine.api.restore_gate import RestoreGate
-from engine.api.routes import backups, imports, networks, plugins, projects, snapshots, undo, upgrades, volumes
+from engine.api.routes import backups, imports, networks, plugins, snapshots, timers, undo, upgrades, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
     attach,
@@ -91,7 +91,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         volumes.blueprint(backends.volumes, backends.swarm, config.data_root),
         snapshots.blueprint(store, backends.snapshots, backends.backups.projects, backends.retention),
         backups.blueprint(store, backends.backups, config.config_file),
-        projects.blueprint(store, backends.backups.projects.surveyor),
+        timers.blueprint(store),
         imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),
         upgrades.blueprint(backends.upgrades, backends.updates, backends.rollbacks, backends.swarm),

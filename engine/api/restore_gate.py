@@ -14,24 +14,22 @@ from engine.api.http.request import EngineRequest
 from engine.lib.errors import Reason, Rejected
 from engine.projections.backups import Backups
 
-KEY_HEADER = "Ishmael-Restore"
-
 
 class _Body(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     labels: dict[str, str] | None = None
 
 
 class RestoreGate:
-    """A middleware. The restore's own requests have its key, and pass."""
+    """A middleware. The restore creates its containers by another request."""
 
     def __init__(self, backups: Backups) -> None:
         self._backups = backups
 
     async def __call__(self, request: EngineRequest, route: Route) -> Response:
-        if request.action == CREATE and (keys := self._backups.unfinished_restores()):
+        if request.action == CREATE and (restoring := self._backups.unfinished_restores()):
             project = ""
             with suppress(Rejected):  # The route reports any error in the request.
                 project = owning_project((await decode_body(request, _Body, peek=True)).labels)
-            if project in keys and request.headers.get(KEY_HEADER) != keys[project]:
+            if project in restoring:
                 raise Rejected(Reason.CONFLICT, unfinished_restore(project))
         return await route()

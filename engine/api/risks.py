@@ -35,7 +35,9 @@ DELETING = ActionGroup(
     "They delete data.",
 )
 GROUPS = (
-    ActionGroup(Risk.ROOT, "container.create service.create service.update", "A container can mount the host."),
+    ActionGroup(
+        Risk.ROOT, "container.create service.create service.update backup.create", "A container can mount the host."
+    ),
     ActionGroup(
         Risk.ROOT,
         "container.exec exec.start container.attach container.copy-to",
@@ -92,7 +94,7 @@ GROUPS = (
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
     ActionGroup(
         Risk.SECRETS,
-        "snapshot.create snapshot.diff backup.run backup.plan backup.check project.writable",
+        "snapshot.create snapshot.diff backup.run backup.plan backup.check",
         "They read the folders of containers as root.",
     ),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
@@ -101,8 +103,8 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "container.egress image.list network.list snapshot.list backup.list project.list "
-        "undo.list upgrade.list upgrade.inspect upgrade.record update.list update.inspect "
+        "container.egress image.list network.list snapshot.list backup.list "
+        "undo.list upgrade.list upgrade.inspect update.list update.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "upgrade.outcome supervisor.inspect system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
@@ -118,7 +120,7 @@ GROUPS = (
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
         "exec.kill drift.check upgrade.lock upgrade.heartbeat upgrade.plan upgrade.built "
-        "upgrade.continue upgrade.report backup.report backup.restore backup.finish timer.report "
+        "upgrade.continue upgrade.report backup.report backup.restore backup.finish backup.start timer.report "
         "supervisor.replace swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),

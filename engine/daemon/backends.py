@@ -18,6 +18,7 @@ from engine.daemon.reactors import Reactors
 from engine.drivers.interfaces.drivers import Drivers
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
+from engine.operations.backup.containers import BackupContainers
 from engine.operations.backup.runs import BackupRuns
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.connections import ContainerConnections
@@ -30,6 +31,7 @@ from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.project.blueprints import Blueprints
 from engine.operations.project.mount_checks import MountChecks
 from engine.operations.project.snapshots import ProjectSnapshots
 from engine.operations.project.survey import ProjectSurveyor
@@ -64,10 +66,10 @@ def create_backends(
     """Create the operations that the API's routes call, and start the sampler of `docker stats` in `nursery`."""
     swarm = SwarmAccess(store, reactors.retention, None if read_only else _swarm_backend(drivers, reactors))
     networks = NetworkOperations(store, swarm, reactors.network_planning, reactors.retention, reactors.dry_runs)
-    volumes = _volume_operations(store, settings, reactors)
-    consoles = Consoles(drivers.streams)
+    volumes, consoles = _volume_operations(store, settings, reactors), Consoles(drivers.streams)
     creation = CreateOperations(store, reactors.creator, swarm, drivers.networks, settings.config)
-    upgrades, updates, rollbacks = _upgrades_and_rollbacks(store, settings, drivers, reactors, creation)
+    tools = _container_tools(store, drivers, reactors, creation)
+    upgrades, updates, rollbacks = _upgrades_and_rollbacks(store, settings, drivers, reactors, tools)
     return Backends(
         store=store,
         settings=settings,
@@ -92,7 +94,7 @@ def create_backends(
         networks=networks,
         volumes=volumes,
         snapshots=reactors.snapshot_operations,
-        backups=_backup_runs(store, settings, drivers, reactors),
+        backups=_backup_runs(store, settings, drivers, reactors, tools),
         undo=reactors.undo_operations,
         successors=_successor_remover(store, reactors, networks, volumes),
         upgrades=upgrades,
@@ -113,6 +115,13 @@ def create_backends(
     )
 
 
+def _container_tools(
+    store: StateStore, drivers: Drivers, reactors: Reactors, creation: CreateOperations
+) -> ContainerTools:
+    blueprints = Blueprints(store, creation, _container_files(store, drivers, reactors))
+    return ContainerTools(blueprints, reactors.container_operations)
+
+
 def _container_pruner(store: StateStore, reactors: Reactors) -> ContainerPruner:
     return ContainerPruner(store, reactors.container_operations, reactors.retention, reactors.sizes, reactors.dry_runs)
 
@@ -130,14 +139,16 @@ def _surveyor(store: StateStore, settings: LiveSettings, drivers: Drivers, react
     return ProjectSurveyor(store, settings, reactors.snapshot_operations, drivers.snapshots, drivers.host_paths, checks)
 
 
-def _backup_runs(store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors) -> BackupRuns:
+def _backup_runs(
+    store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors, tools: ContainerTools
+) -> BackupRuns:
     snapshots = reactors.snapshot_operations
     projects = ProjectSnapshots(store, _surveyor(store, settings, drivers, reactors), snapshots)
-    return BackupRuns(store, projects, snapshots, drivers.snapshots)
+    return BackupRuns(store, projects, snapshots, drivers.snapshots, BackupContainers(store, tools))
 
 
 def _upgrades_and_rollbacks(
-    store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors, creation: CreateOperations
+    store: StateStore, settings: LiveSettings, drivers: Drivers, reactors: Reactors, tools: ContainerTools
 ) -> tuple[UpgradeRuns, Updates, RollbackOperations]:
     images = reactors.images
     snapshots = reactors.snapshot_operations
@@ -150,7 +161,6 @@ def _upgrades_and_rollbacks(
     tags = TagChecks(store, images.queries, images.enforcer)
     removals = ImageRemovals(store, images, reactors.retention, reactors.dry_runs)
     runs = UpgradeRuns(store, planner, observer, sessions, tags, LocalTags(store, images.registrar), removals)
-    tools = ContainerTools(creation, reactors.container_operations, _container_files(store, drivers, reactors))
     return (
         runs,
         Updates(store, runs, planner, images, tools),

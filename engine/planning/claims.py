@@ -217,6 +217,8 @@ class Claims:
                 container = next(pending, self.containers.get(name))
                 if container is None or container.status not in (Status.CREATED, Status.EXITED):
                     return container is not None
+                if container.is_from_backup and not container.has_been_started:
+                    return True
                 # The next update of the service that awaits a job has to run it again.
                 return container.service in awaited_jobs(self.containers.of_scope(container.scope))
             case ObjectKind.IMAGE:

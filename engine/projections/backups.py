@@ -1,4 +1,4 @@
-"""The backups of Compose projects."""
+"""The backups of projects."""
 
 from engine.aggregates.backup import DECIDER, BackupState
 from engine.projections.states import States
@@ -10,6 +10,5 @@ class Backups(States[BackupState]):
     def __init__(self) -> None:
         super().__init__(DECIDER, BackupState)
 
-    def unfinished_restores(self) -> dict[str, str]:
-        """Return the key of each unfinished restore, by its project."""
-        return {state.project: state.restore.key for state in self if state.restore is not None}
+    def unfinished_restores(self) -> set[str]:
+        return {state.project for state in self if state.restore is not None}

@@ -81,6 +81,8 @@ def _own_sentence(event: Event) -> str:
         # Removed objects
         case c.ContainerCreated() if event.earlier is not None and event.name.startswith(names.IMPORT_PREFIX):
             return "imported from Docker"
+        case c.ContainerCreated() if event.earlier is not None and event.earlier.is_from_backup:
+            return f"restored from a backup as {event.name!r}"
         case c.ContainerCreated() if event.earlier is not None:
             return f"restored as {event.name!r}"
         case c.ContainerExitRestored():
@@ -307,7 +309,9 @@ def _own_sentence(event: Event) -> str:
         case backup.BackupsWatched():
             return f"a backup is due every {format_duration(event.every_ns)}"
         case backup.BackupSucceeded():
-            return f"the backup {event.backup_id} {'lacks undecided data' if event.undecided else 'is complete'}"
+            return f"the backup {event.backup_id} {'lacks data' if event.undecided else 'is stored'}"
+        case backup.GroupAccepted():
+            return "its present data is accepted for its backups"
         case backup.BackupFolderMissing():
             return f"{event.path} is missing, and is created empty in place of a folder of the last backup"
         case backup.BackupFailed():

@@ -7,7 +7,6 @@ missing, if the backup has said so. A refusal must name a path, and its advice i
 
 import contextlib
 import os
-import shlex
 import shutil
 import subprocess
 import sys
@@ -44,10 +43,7 @@ class BackupWorker(UpgradeWorker):
         may_be_lost += [source.path for source in system]
 
         self._lose_host()
-        folder, command = self._restore(name, system).rpartition("Start it with: cd ")[2].split(" && ")
-        assert folder == str(self._folder), folder
-        done = self._client(*shlex.split(command), folder=folder)
-        assert not done.returncode, output_of(done)
+        self._restore(name, system)
         with contextlib.suppress(AssertionError):
             self._daemon.wait_for(lambda: self._states() == states, REST_S)
         assert self._states() == states, f"{states} has become {self._states()}"
@@ -58,7 +54,7 @@ class BackupWorker(UpgradeWorker):
         """Return the output of a backup that has succeeded."""
         done = self._run("backup")
         undecided = [source for source in self._sources() if source.is_system and source.writers]
-        if done.returncode:
+        if done.returncode or (ADVICE.search(done.stderr) and not undecided):
             self._follow_advice(done.stderr)
             if ADVICE.search(done.stderr):
                 self._run("compose", "up", "--detach")
@@ -71,15 +67,14 @@ class BackupWorker(UpgradeWorker):
             assert "WARNING" not in line or any(source.is_named_in(line) for source in undecided), output_of(done)
         return output_of(done)
 
-    def _restore(self, name: str, system: list[Source]) -> str:
-        """Return the output of a restore. If it is refused, keep the system paths that it names."""
-        restore = ("docker", "backup", "restore", "--yes", name)
+    def _restore(self, name: str, system: list[Source]) -> None:
+        """Restore and start the project. If that is refused, keep the system paths that it names."""
+        restore = ("docker", "backup", "restore", "--yes", "--start", name)
         done = self._client(*restore, folder="/")
         if done.returncode:
             kept = [f"--folder={source.path}=" for source in system if source.is_named_in(done.stderr)]
             done = self._client(*restore, *kept, folder="/")
         assert not done.returncode, output_of(done)
-        return done.stdout
 
     def _states(self) -> dict[str, Any]:
         return {

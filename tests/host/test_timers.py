@@ -1,11 +1,14 @@
 """The package's two timers protect a host with ten projects of root and two users, set up by the guides' commands."""
 
 import json
+import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.crash.bank import POSTGRES
+from tests.crash.stack import image_archive
 from tests.host.steps import MARKS, package
 from tests.support.commands.wiki_guides import publish
 from tests.support.guides import DOCS, read_steps
@@ -32,6 +35,39 @@ PROJECTS = {
 """The user, the folder, and the source of the data. `shop` has a second file, and `jobs` has a job."""
 MANAGED = "managed"
 """The tenth project, whose files are only in the container that has deployed it."""
+
+SWARM = "docker swarm init --advertise-addr 127.0.0.1"
+DATABASE = {
+    "image": "shop",
+    "user": "nobody",
+    "command": ["sh", "-ec", POSTGRES.replace("$", "$$")],
+    "environment": {"PGDATA": "/tmp/db", "PGHOST": "127.0.0.1", "PGUSER": "nobody", "PGDATABASE": "postgres"},
+    "volumes": ["db:/tmp"],
+    "healthcheck": {"test": "pg_isready", "interval": "1s", "retries": 600},
+}
+STACK = json.dumps({"services": {"db": DATABASE}, "volumes": {"db": {}}})
+DEPLOY = f"echo {shlex.quote(STACK)} | docker stack deploy --detach=false --resolve-image never -c - bank"
+PSQL = "docker exec $(docker ps -qf name=bank_db) psql -Atc"
+READ_OTHERS = f"""
+    for name in dns home manager; do docker exec $name cat /data/rows; done
+    docker run --rm -v paused_data:/data {IMAGE} cat /data/rows; {PSQL} 'select count(*), sum(id) from orders'
+"""
+
+
+def add_others(host: SystemdHost) -> str:
+    """Add three plain containers, a project that is down and a stack with PostgreSQL. Return their rows."""
+    for name, data in (("dns", "/etc/dns:/data"), ("home", "home:/data"), ("manager", "/data")):
+        host.out(f"docker run -d --init --name {name} --restart unless-stopped -v {data} {IMAGE}")
+    host.write("/srv/paused/compose.yaml", compose_file("data"))
+    host.out("cd /srv/paused; docker compose up -d")
+    for name in ("dns", "home", "manager", "paused-app-1"):
+        host.out(f"docker exec {name} sh -c 'echo {name} >>/data/rows'")
+    (host.root / "root/shop.tar").write_bytes(image_archive())
+    host.out(f"docker compose -p paused down; docker load -i /root/shop.tar; {SWARM}; {DEPLOY}")
+    host.out(f"{PSQL} 'create table orders as select generate_series(1, 5000) as id'")
+    rows = host.out(READ_OTHERS)
+    assert {"dns", "home", "manager", "paused-app-1", "5000|12502500"} <= set(rows.split())
+    return rows
 
 
 @contextmanager
@@ -130,28 +166,30 @@ def test_two_timers_update_and_save_a_host_which_comes_back_on_an_empty_one(tmp_
             assert (versions(old), old.out("docker exec wiki-app-1 sh -c 'echo $A'")) == ({"3"}, "edited")
             for project in (*PROJECTS, MANAGED):
                 old.out(f"docker exec {project}-app-1 sh -c 'echo {project} >>/data/rows'")
+            of_others = add_others(old)
             restic = "set -a; . /etc/restic/environment; restic"
             old.out(f"{restic} backup /etc/hosts /etc/hostname; {restic} backup /etc/hosts")
             old.out(f"for night in 1 2; do {restic} backup --host other --tag docker-backup /etc/hosts; done")
             old.write("/etc/ishmael/backup.env", "FORGET=--keep-last 1 --prune\n")
             night(old, "backup")
-            assert len(json.loads(old.out(f"{restic} snapshots --json"))) == len(PROJECTS) + 2 + 4
+            assert len(json.loads(old.out(f"{restic} snapshots --json"))) == len(PROJECTS) + 2 + 4 + 5
             assert json.loads(old.out("curl -s --unix-socket /run/docker.sock http://host/health"))["Conditions"] == []
         for path in ("mnt/repository", "etc/restic"):
             shutil.copytree(old.root / path, tmp_path / path)
 
-    with host_with_engine() as new, registry_of(new, tmp_path / "registry"):
+    with host_with_engine() as new, registry_of(new, tmp_path / "registry") as registry:
         for path in ("mnt/repository", "etc/restic"):
             shutil.copytree(tmp_path / path, new.root / path)
-        done = new.run("set -a; . /etc/restic/environment; docker backup restore --all --yes")
-        output = done.stdout
-        assert done.returncode == 0, output
-        commands = output.partition("Start them with:\n")[2].splitlines()
-        assert len(commands) == len(PROJECTS)
-        for command in commands:
-            new.out(command)
-        deploy_from_container(new)
+        new.write("/etc/ishmael/daemon.json", '{"upgrade-observation": 1, "data-root": "/srv/engine"}')
+        new.out(
+            "systemctl restart ishmael; set -a; . /etc/restic/environment; docker backup restore --all --start --yes"
+        )
+        new.out(f"{SWARM}; {DEPLOY}")
+        assert new.out(READ_OTHERS) == of_others
         for project in (*PROJECTS, MANAGED):
             assert new.out(f"docker exec {project}-app-1 cat /data/rows").split()[99:] == ["100", project]
         assert (versions(new), new.out("docker exec shop-app-1 sh -c 'echo $AUTH'")) == ({"3"}, "on")
         assert "--keep-last" in new.out("cat /etc/ishmael.restored-*/backup.env")
+        publish(registry, "4", SERVE)
+        night(new, "update")
+        assert versions(new) == {"4"}

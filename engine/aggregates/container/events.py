@@ -55,6 +55,8 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     is_superseded: bool = False
     resolved_binds: Mapping[str, ResolvedPath] = {}
     recreated_binds: Mapping[str, int] = {}
+    is_from_backup: bool = False
+    ran_before_backup: bool = False
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):

@@ -141,6 +141,9 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     needs_copy_up: bool = msgspec.field(default=False, name="fills")
     """Whether the volumes are still to be filled; see ContainerCreated."""
     recipe: Recipe | None = None
+    is_from_backup: bool = False
+    """`docker backup restore` has created it, so it has data although it may never have run on this host."""
+    ran_before_backup: bool = False
 
     run: int = 0
     settled_runs: int = 0
@@ -530,6 +533,8 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         track_record=earlier.track_record,
         resolved_binds=earlier.resolved_binds,
         recreated_binds=earlier.recreated_binds,
+        is_from_backup=earlier.is_from_backup,
+        ran_before_backup=earlier.ran_before_backup,
     )
 
 

@@ -111,22 +111,6 @@ class TagMove(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_pulled: bool = False
 
 
-class Invocation(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Where and how a client of `docker upgrade` has run Compose. Paths are absolute.
-
-    Attributes:
-        folder: The working directory.
-        options: Compose's options, such as `-f` and its value.
-        project_folder: The folder to which Compose has related the project's paths.
-        compose_files: The Compose files, in their order, without those of `include` and `extends`.
-    """
-
-    folder: str
-    options: tuple[str, ...] = ()
-    project_folder: str
-    compose_files: tuple[str, ...] = ()
-
-
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
     """The digest to which an image tag pointed in its registry, when the engine last checked for updates.
 

@@ -8,7 +8,6 @@ import msgspec
 from quart import Blueprint, Response
 
 from engine.aggregates.snapshot import SnapshotState
-from engine.aggregates.timer import UpgradeRecord
 from engine.aggregates.upgrade import Upgrade, UpgradeState
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.upgrade import Outcome
@@ -21,7 +20,6 @@ from engine.api.serializers.times import rfc3339_nano
 from engine.api.upgrade_gate import TOKEN_HEADER
 from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
-from engine.lib.gocompat.duration import format_duration
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.upgrade.locks import RunLock
 from engine.operations.upgrade.rollbacks import RollbackOperations, RollbackOptions
@@ -84,11 +82,6 @@ def _add_upgrade_routes(routes: Blueprint, runs: UpgradeRuns) -> None:
     @routes.get("/upgrades/<name>/outcome")
     async def outcome(name: str) -> Response:
         return json_response(_outcome(await runs.outcome(name)))
-
-    @routes.get("/upgrades/<name>/record")
-    async def record(name: str) -> Response:
-        found = runs.records.get(name)
-        return json_response({"Record": found and _record(found)})
 
     @routes.post("/upgrades/<name>/report")
     async def report(name: str) -> Response:
@@ -212,16 +205,6 @@ def _outcome(outcome: Outcome) -> dict[str, object]:
         "Lines": outcome.lines,
         "Details": outcome.details,
         "Summary": outcome.summary,
-    }
-
-
-def _record(record: UpgradeRecord) -> dict[str, object]:
-    return {
-        "Uid": record.uid,
-        "Invocation": record.invocation,
-        "NoRollback": record.no_rollback,
-        "Online": record.is_online,
-        "Timeout": format_duration(record.timeout_ns) if record.timeout_ns else "",
     }
 
 

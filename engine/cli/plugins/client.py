@@ -6,6 +6,8 @@ work as they do for the CLI's own commands.
 
 import http.client
 import json
+import os
+import shutil
 import socket
 import subprocess
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
@@ -57,6 +59,10 @@ class Client:
         self.docker = (cli, *global_options)
         """The beginning of a command line for the same engine."""
         self._dialer = (*self.docker, "system", "dial-stdio")
+
+    def without_options(self) -> Client:
+        """Return a client for a process of another user, which has neither our options nor our PATH."""
+        return Client(os.path.abspath(shutil.which(self.docker[0]) or self.docker[0]))
 
     def json(self, method: str, path: str, query: Query | None = None, body: Iterable[bytes] | None = None) -> Any:
         """Return the JSON document of a response, or None if it has no body."""

@@ -14,7 +14,6 @@ from typing import Any, override
 
 lazy import msgspec
 
-from engine.cli.plugins.accounts import LIMIT_BYTES, LIMIT_S
 from engine.cli.plugins.client import Client, CommandError
 from engine.cli.plugins.credentials import config_folder, read_config
 from engine.cli.plugins.plugin import Argument
@@ -28,11 +27,7 @@ PROJECT_OPTIONS = (
     Argument("--env-file", "a file with variables", "FILE", "*"),
     Argument("--profile", "a profile to enable", "NAME", "*"),
 )
-LOCAL_FILES_ONLY = {"COMPOSE_EXPERIMENTAL_GIT_REMOTE": "false", "COMPOSE_EXPERIMENTAL_OCI_REMOTE": "false"}
-"""Turns off `include` from a server. Its address can contain variables, and so send out what Compose can read."""
 _ALL_SERVICES = ("--profile", "*", "config", "--no-consistency", "--services")
-_LIMITS = ("timeout", "--signal=KILL", str(LIMIT_S), "prlimit", f"--data={LIMIT_BYTES}")
-"""For files that may have become a pipe, or a link to `/dev/zero`. `timeout` also kills the CLI's plugin."""
 _YAML_ESCAPES = {code: f"\\u{code:04x}" for code in (*range(0x7F, 0xA0), 0x2028, 0x2029, 0xFEFF, 0xFFFE, 0xFFFF)}
 _HOOK_FAILED = " hook exited with status "
 """Follows the name of the service. Only this text tells a failed hook from other errors of Compose."""
@@ -159,10 +154,6 @@ class Compose:
     def _model_from_yaml(self) -> Any:
         return msgspec.yaml.decode(self._output([*self._options, "config"]))
 
-    def limited_model(self) -> Any:
-        """Like `model`, with limits on time and memory, for files that a container may have written."""
-        return json.loads(self._output([*self._options, "config", "--format", "json"], limits=_LIMITS))
-
     def model_with_env_files(self) -> Any:
         """Like `model`, but services have their `env_file`; None if Compose cannot print that.
 
@@ -214,8 +205,8 @@ class Compose:
             lines = self._output(words, resolved).splitlines()
         return {service: digest for service, _, digest in (line.partition(" ") for line in lines)}
 
-    def _output(self, words: Sequence[str], text: str = "", limits: Sequence[str] = ()) -> str:
-        command = [*limits, *self._client.docker, "compose", *words]
+    def _output(self, words: Sequence[str], text: str = "") -> str:
+        command = [*self._client.docker, "compose", *words]
         done = subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=False)
         if done.returncode:  # Compose has printed the reason. It is not recorded, because it may quote secrets.
             raise CommandError(f"`docker compose config` has failed with exit code {done.returncode}.")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from engine.cli.plugins.client import Client, CommandError
-from engine.cli.plugins.compose import Compose, compose_options
+from engine.cli.plugins.compose import Compose
 from engine.cli.plugins.projects import COMPOSE, absolute, folder_of, projects_in_folder, service_containers
 from engine.lib import shell
 from engine.lib.files import is_file
@@ -69,8 +69,8 @@ def _check_same_files(
     """
     if arguments.file:
         files, env_files = [], [] if arguments.env_file else env_files
-    files_of_run = _compose_files(compose, arguments) if files or env_files else []
-    read = set(map(os.path.realpath, (*files_of_run, *_env_files(files_of_run, arguments))))
+    of_run = _compose_files(compose, arguments) if files or env_files else []
+    read = set(map(os.path.realpath, (*of_run, *_env_files(of_run, arguments))))
     if unread := [path for path in (*files, *env_files) if os.path.realpath(path) not in read]:
         options = [word for path in files for word in ("-f", path)]
         options += [word for path in env_files for word in ("--env-file", path)]
@@ -81,21 +81,11 @@ def _check_same_files(
         )
 
 
-def invocation_of(compose: Compose, arguments: Namespace) -> dict[str, object]:
-    """Return how this run calls Compose, as the engine records it (`Invocation`)."""
+def files_of_run(compose: Compose, arguments: Namespace) -> tuple[str, list[str]]:
+    """Return the folder to which Compose relates the project's paths, and its Compose files. All are absolute."""
     files = _compose_files(compose, arguments)
     folders = [*arguments.project_directory[-1:], *map(os.path.dirname, files), os.curdir]
-    return {
-        "Folder": absolute(os.curdir),
-        "Options": compose_options(arguments),
-        "ProjectFolder": absolute(folders[0]),
-        "ComposeFiles": list(map(absolute, files)),
-    }
-
-
-def default_paths(folder: str) -> list[str]:
-    """Return the paths at which Compose looks for files by itself in a folder."""
-    return [os.path.join(folder, name) for name in (*_FILE_NAMES, *_OVERRIDE_NAMES, ".env")]
+    return absolute(folders[0]), list(map(absolute, files))
 
 
 def _compose_files(compose: Compose, arguments: Namespace) -> list[str]:
@@ -113,9 +103,15 @@ def _env_files(files: Sequence[str], arguments: Namespace) -> list[str]:
 
 def _default_files(start: Path) -> list[str]:
     for folder in (start, *start.parents):
-        if files := _existing(str(folder / name) for name in _FILE_NAMES):
-            return [files[0], *_existing(str(folder / name) for name in _OVERRIDE_NAMES)[:1]]
+        if files := files_in(folder):
+            return files
     return []
+
+
+def files_in(folder: Path) -> list[str]:
+    """Return the Compose file and the override that a folder has under their usual names."""
+    files = _existing(str(folder / name) for name in _FILE_NAMES)[:1]
+    return files and [*files, *_existing(str(folder / name) for name in _OVERRIDE_NAMES)[:1]]
 
 
 def _existing(paths: Iterable[str]) -> list[str]:

@@ -110,12 +110,6 @@ def _subnets(network: Mapping[str, Any]) -> list[str]:
     return subnets
 
 
-def secret_mounts(model: Mapping[str, Any], name: str) -> dict[str, object]:
-    """Return the files that Compose binds for a service's `secrets` and `configs`, like the mounts of `services`."""
-    files = ((path, source.get("file")) for path, source in _secrets_and_configs(model, name))
-    return {path: {"Source": _unescaped(file), "IsWritable": False} for path, file in files if file}
-
-
 def copied_files(model: Mapping[str, Any], name: str, variable: Callable[[str], str]) -> dict[str, str]:
     """Return the SHA-256 of what Compose copies into a new container for `secrets` and `configs`, by their paths.
 
@@ -138,8 +132,9 @@ def _secrets_and_configs(model: Mapping[str, Any], name: str) -> Iterator[tuple[
 
 def bound_paths(model: Mapping[str, Any], name: str) -> list[str]:
     """Return all paths of the host that a service binds, including its secrets and configs."""
-    mounts: dict[str, Any] = _mounts(model["services"][name], model.get("volumes", {})) | secret_mounts(model, name)
-    return [mount["Source"] for mount in mounts.values() if mount["Source"].startswith("/")]
+    mounts: dict[str, Any] = _mounts(model["services"][name], model.get("volumes", {}))
+    files = (_unescaped(source.get("file", "")) for _, source in _secrets_and_configs(model, name))
+    return [path for path in (*(mount["Source"] for mount in mounts.values()), *files) if path.startswith("/")]
 
 
 def service_files(model: Mapping[str, Any]) -> Iterator[str]:
@@ -153,12 +148,6 @@ def service_files(model: Mapping[str, Any]) -> Iterator[str]:
 def external_names(model: Mapping[str, Any], kind: str) -> list[str]:
     """Return the names of the `networks` or `volumes` that Compose expects to exist."""
     return [_unescaped(settings["name"]) for settings in model.get(kind, {}).values() if settings.get("external")]
-
-
-def used_images(model: Mapping[str, Any]) -> set[str]:
-    """Return the names of the images that the services run, mount, or need for their hooks."""
-    found = services(model, {}).values()
-    return {name for service in found for name in (service["Image"], *service["MountedImages"], *service["HookImages"])}
 
 
 def _helpers(model: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:

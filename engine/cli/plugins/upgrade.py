@@ -4,7 +4,6 @@ This client pulls, builds, and runs the commands of Compose that the engine asks
 takes the snapshot, checks the result and rolls back.
 """
 
-import os
 import signal
 import subprocess
 import sys
@@ -20,7 +19,7 @@ from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup.objects import find, id_of_image, labels_of_image
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose, FrozenCompose
-from engine.cli.plugins.compose_files import check_same_deployment, invocation_of
+from engine.cli.plugins.compose_files import check_same_deployment, files_of_run
 from engine.cli.plugins.output import print_outcome, say
 from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
 from engine.cli.plugins.projects import COMPOSE, first_containers, projects_in_folder, service_containers
@@ -40,16 +39,18 @@ class _Run:
     """One run for a project. Methods raise CommandError.
 
     Args:
-        invocation: How Compose was called, as the engine records it (`Invocation`).
+        folder: The folder to which Compose has related the project's paths.
+        files: The Compose files that it has read.
 
     Attributes:
         has_begun: The engine has begun an upgrade, and so records the outcome itself.
     """
 
     def __init__(
-        self, client: Client, compose: FrozenCompose, arguments: Namespace, invocation: Mapping[str, Any]
+        self, client: Client, compose: FrozenCompose, arguments: Namespace, folder: str, files: Sequence[str]
     ) -> None:
-        self._invocation = invocation
+        self._folder = folder
+        self._files = files
         self._client = client
         self._compose = compose
         self._arguments = arguments
@@ -103,7 +104,7 @@ class _Run:
         containers = service_containers(self._client, self.name)
         overrides = compose_model.namespace_overrides(model, first_containers(containers))
         wanted = compose_model.services(model, self._compose.hashes(self.name, overrides))
-        options = Namespace(**vars(arguments) | {"file": [], "project_directory": [self._invocation["ProjectFolder"]]})
+        options = Namespace(**vars(arguments) | {"file": [], "project_directory": [self._folder]})
         variable = cache(Compose(self._client, options).variable)
         for name, service in wanted.items():
             service["Files"] = compose_model.copied_files(model, name, variable)
@@ -115,13 +116,12 @@ class _Run:
             "Networks": compose_model.network_hashes(model),
             "NetworkSettings": compose_model.network_settings(model),
             "Inactive": self._compose.inactive_services(model),
-            "Files": [os.path.abspath(path) for path in arguments.file],
+            "Files": self._files,
             "ProjectsInFolder": [] if containers else projects_in_folder(self._client, arguments),
             "Only": arguments.service,
             "ForceRecreate": arguments.force_recreate,
             "RemoveOrphans": arguments.remove_orphans,
             "Online": arguments.online,
-            "Invocation": self._invocation,
             **options_of(arguments),
         }
 
@@ -265,10 +265,9 @@ def _prepare(client: Client, compose: Compose, arguments: Namespace, name: str) 
     if model["name"] != name:
         raise CommandError(f"The Compose file no longer names the project {name}. Try again.")
     check_same_deployment(client, compose, arguments, name)
-    invocation = invocation_of(compose, arguments)
-    inactive = compose.inactive_services(model)
-    frozen = FrozenCompose(client, arguments, model, str(invocation["ProjectFolder"]), inactive)
-    return _Run(client, frozen, arguments, invocation)
+    folder, files = files_of_run(compose, arguments)
+    frozen = FrozenCompose(client, arguments, model, folder, compose.inactive_services(model))
+    return _Run(client, frozen, arguments, folder, files)
 
 
 def _run(client: Client, arguments: Namespace) -> None:

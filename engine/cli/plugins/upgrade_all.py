@@ -4,6 +4,7 @@ This client reads no project's file. It only finds the logins for the registries
 """
 
 import os
+import subprocess
 import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
@@ -12,13 +13,15 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote
 
+import msgspec
+
 from engine.cli.plugins.accounts import account_of
-from engine.cli.plugins.all_projects import Notice, local_client, report_run
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.credentials import header_of, logins_for
 from engine.cli.plugins.output import print_outcome, print_table, say
 from engine.cli.plugins.plugin import FAILED
 from engine.cli.plugins.projects import duration_of
+from engine.formats.project.messages import Notice, TimerReport
 from engine.lib import shell
 
 ENGINE_RETURN_S = 300
@@ -32,7 +35,7 @@ def upgrade_all(client: Client, arguments: Namespace) -> int:
     """Take all projects, report the night, and return the exit code. Raises CommandError."""
     _check_options(arguments, "all", "except")
     options = options_of(arguments) | {"IsRepeated": True}
-    client = local_client(client)
+    client = _local_client(client)
     candidates = client.json("GET", "/updates")
     excepted = {name.removeprefix(_LONE_PREFIX) for name in getattr(arguments, "except")}
     for name in sorted(excepted - {found["Project"].removeprefix(_LONE_PREFIX) for found in candidates}):
@@ -56,7 +59,8 @@ def upgrade_all(client: Client, arguments: Namespace) -> int:
         texts = (f"In {candidate['Project']}, {sentence}" for sentence in candidate["Pinned"])
         notices += (Notice(text, text, candidate["Project"]) for text in texts)
     if not arguments.dry_run:
-        report_run(client, "upgrade", [outcome["Summary"] for outcome in outcomes if outcome.get("Summary")], notices)
+        report = TimerReport([outcome["Summary"] for outcome in outcomes if outcome.get("Summary")], notices)
+        client.post_json("/timers/upgrade/report", msgspec.to_builtins(report))
     return max((outcome["ExitCode"] for outcome in outcomes), default=0)
 
 
@@ -89,6 +93,17 @@ def _check_options(arguments: Namespace, *own: str) -> None:
     if other := [name for name, value in vars(arguments).items() if value and name not in allowed]:
         option = "the name of a service" if other[0] == "service" else f"--{other[0].replace('_', '-')}"
         raise CommandError(f"--{own[0]} only brings newer images for what runs, so it cannot take {option}.")
+
+
+def _local_client(client: Client) -> Client:
+    """Put the engine's address into the environment, where it overrules each user's own choice of a context."""
+    command = [*client.docker, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
+    address = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
+    if not address.startswith("unix://"):
+        raise CommandError("--all acts for the users of the engine's host. Run it there, with a unix socket.")
+    os.environ["DOCKER_HOST"] = address
+    os.environ.pop("DOCKER_CONTEXT", None)
+    return client.without_options()
 
 
 def _logins(client: Client, users: Sequence[Any]) -> dict[str, Any]:

@@ -85,7 +85,7 @@ class SnapshotReader(Protocol):
         ...
 
     async def identity_of(self, real_path: str) -> str:
-        """Return the `Folder.identity` of a directory, also of one that cannot have snapshots."""
+        """Return the `Folder.identity` of a directory. Return the path for a file, or if inodes may change."""
         ...
 
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:

@@ -107,11 +107,9 @@ class HostPathReader(Protocol):
 class HostPaths(HostPathReader, Protocol):
     """Sources of bind mounts, which belong to the user."""
 
-    async def ensure(self, path: str, *, create: bool) -> bool:
+    async def ensure(self, path: str, *, create: bool) -> None:
         """Check that a bind's source exists. With `create`, create a missing directory, as `-v` does.
 
-        Returns:
-            Whether it is a directory.
         Raises:
             DriverError: INVALID if it does not exist.
         """

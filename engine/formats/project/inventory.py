@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+OTHER_VOLUMES = "volumes:other"
+"""The project in which `docker backup` saves the named volumes that no other project has."""
 _ID_LENGTH = 64
 _SHORT_ID_LENGTH = 12
 
@@ -63,6 +65,15 @@ class Label(enum.Enum):
     LEAVE_OUT = "leave out"
 
 
+class LeftOut(enum.Enum):
+    """Why a volume or a writable bind is in no project of `docker backup`."""
+
+    UNUSED = "anonymous volumes that no container uses"
+    ELSEWHERE = "unused volumes that have no files in the data root"
+    SHORT_LIVED = "the data of short-lived containers"
+    ORCHESTRATED = "the data of pods and of Nomad's tasks"
+
+
 HELPER = " (hook or job)"
 """Follows the name of a service in the mounts of its hooks and of the project's `jobs`."""
 
@@ -96,11 +107,13 @@ class Obstacle(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal")
         problem: The reason, as a sentence without its full stop.
         remedy: How to fix the problem without leaving the data out, such as "stop that container"; or "".
         may_include: The user can overrule it by naming the path in the label `ishmael.snapshot`.
+        is_fault: Something is wrong with the source, so a backup without it has failed.
     """
 
     problem: str
     remedy: str = ""
     may_include: bool = False
+    is_fault: bool = False
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="pascal"):
@@ -128,16 +141,16 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, renam
     @property
     def name(self) -> str:
         """The name for messages. An anonymous volume also gets its path and its service."""
-        if self.mounts and len(self.source) == _ID_LENGTH and not self.source.strip("0123456789abcdef"):
+        if self.mounts and is_anonymous(self.source):
             return f"{self.source[:_SHORT_ID_LENGTH]} ({self.mounts[0].path} of {self.mounts[0].service})"
         return self.source
 
     @property
     def is_undecided(self) -> bool:
-        """Whether a backup lacks it although it may be data, until the user has it copied or excludes it."""
+        """Whether a backup lacks it although it may be data, until the user has it saved or excludes it."""
         if self.category is Category.SYSTEM:
             return self.is_writable
-        return self.category in (Category.READ_ONLY, Category.BEHIND_LINK) and self.obstacle is not None
+        return self.obstacle is not None and self.category is not Category.EXCLUDED
 
     def is_saved_like(self, other: Entry) -> bool:
         return (self.category, self.method) == (other.category, other.method)
@@ -190,7 +203,8 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     def unsaved(self) -> list[Entry]:
         """Return the data that is not saved. Only a backup also lists what the project cannot write."""
-        entries = (entry for entry in self if entry.method is Method.NONE and entry.category is not Category.NO_DATA)
+        entries = (entry for entry in self if entry.method is Method.NONE)
+        entries = (entry for entry in entries if entry.category is not Category.NO_DATA or entry.obstacle)
         return [entry for entry in entries if entry.is_writable or entry.obstacle or self._lists(entry)]
 
     def _lists(self, entry: Entry) -> bool:
@@ -199,6 +213,10 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     def mount_to_label(self, entry: Entry) -> Mount | None:
         """Return a mount whose label can include an entry or leave it out. An orphan's label cannot be changed."""
         return next((mount for mount in entry.mounts if mount.owner in self.services or not self.services), None)
+
+
+def is_anonymous(volume: str) -> bool:
+    return len(volume) == _ID_LENGTH and not volume.strip("0123456789abcdef")
 
 
 def folders_above(source: str) -> Iterator[str]:

@@ -1,12 +1,12 @@
 """The engine's part in `docker backup`: it takes a snapshot, keeps it while the client uploads, and records the result.
 
-A run is one backup of one Compose project, and lasts as long as the client's request stays open. If the client is
+A run is one backup of one project, and lasts as long as the client's request stays open. If the client is
 killed, the engine removes the snapshot and records the backup as failed. The snapshot of a good backup stays as the
 base of the next, which then copies only the files that have changed.
 """
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Annotated
 
@@ -14,27 +14,30 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.backup import EndBackup, WatchBackups, unfinished_restore
+from engine.aggregates.backup import EndBackup, Group, WatchBackups, unfinished_restore
 from engine.aggregates.catalog import BACKUP, UPGRADE
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import SnapshotState
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.path_info import Zone
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Inventory, Purpose
+from engine.formats.project.inventory import LeftOut, Purpose
+from engine.formats.project.messages import BackupPlan
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.printable import printable, without_credentials
-from engine.operations.backup.baseline import Baseline, check_baseline
+from engine.operations.backup.containers import BackupContainers
+from engine.operations.backup.groups import next_group
 from engine.operations.project.snapshots import ProjectSnapshots
 from engine.operations.project.survey import Survey, SurveyRequest
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
-from engine.planning.project.redirects import writers_of_host
+from engine.planning.project.backup_scopes import Scope, left_out
+from engine.planning.project.redirects import writable_folders
 from engine.planning.project.refusals import undecided
 from engine.planning.project.services import WantedService
+from engine.planning.snapshot import timestamp_of
 from engine.planning.upgrade.tags import TIME_NS_MAX
-from engine.reactors.volume.freezing import wait_for_snapshots
 
 HEARTBEAT_S = 1.0
 """Only a write shows that the client has gone."""
@@ -51,8 +54,7 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     Attributes:
         folder: The absolute path of the project's folder; "" if its files are not on this host.
-        files: The absolute paths of the Compose files.
-        env_files: The absolute paths of the files with variables.
+        files: The absolute paths of the Compose files, and of the single files that they name.
         excluded: The values of `--exclude`, as `SurveyRequest` takes them.
         is_for_all: The run is a part of `docker backup --all`, so `excluded` may be about other projects.
         every: The interval at which backups are due, in ns; 0 keeps the interval that was set before.
@@ -61,44 +63,14 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     services: dict[str, WantedService] = {}
     folder: str = ""
     files: tuple[str, ...] = ()
-    env_files: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
     is_for_all: bool = False
     every: Annotated[int, msgspec.Meta(ge=0, le=TIME_NS_MAX)] = 0
 
     def survey_of(self, project: str) -> SurveyRequest:
         return SurveyRequest(
-            project=project,
-            purpose=Purpose.BACKUP,
-            services=self.services,
-            compose_files=self.files,
-            folder=self.folder,
-            excluded=() if self.is_for_all else self.excluded,
-            own_files=(*self.files, *self.env_files),
-            excluded_if_present=self.excluded if self.is_for_all else (),
+            project, Purpose.BACKUP, self.services, self.files, self.folder, self.excluded, self.is_for_all
         )
-
-
-class BackupPlan(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What a backup saves.
-
-    Attributes:
-        undecided: What it lacks until the user decides about it, each with the choices.
-        containers: The ids of the project's containers.
-        held_images: The ids of the images in the versions that `docker upgrade` has rolled back.
-        writable_folders: The real paths that containers of any project can write, and in which they can swap links.
-        other_projects: The folders and the writable sources of other projects that overlap this one's, each with the
-            name of its project.
-        sizes: The size in bytes of each tree that is saved. Only a dry run measures them.
-    """
-
-    inventory: Inventory
-    undecided: tuple[str, ...]
-    containers: list[str]
-    held_images: list[str]
-    writable_folders: list[str]
-    other_projects: Mapping[str, str]
-    sizes: dict[str, int] = {}
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -119,8 +91,6 @@ class _Run:
 
     Attributes:
         report: How it ends.
-        baseline: What the next backup compares its folders with, if this one succeeds.
-        undecided: See `BackupPlan`.
         snapshot_name: The name of its snapshots, once it has one.
         scope: Cancelled when the client has given that report.
         ended: Set when the snapshot is removed and the end is recorded.
@@ -128,7 +98,7 @@ class _Run:
 
     run_id: str
     report: BackupReport = BackupReport(failure="`docker backup` was interrupted")  # noqa: RUF009 - it is frozen
-    baseline: Baseline = dataclasses.field(default_factory=Baseline)
+    group: Group | None = None
     undecided: tuple[str, ...] = ()
     snapshot_name: str = ""
     scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
@@ -139,9 +109,15 @@ class BackupRuns:
     """Runs one backup at a time for each project. Methods raise Rejected and DriverError."""
 
     def __init__(
-        self, store: StateStore, projects: ProjectSnapshots, snapshots: SnapshotOperations, files: SnapshotReader
+        self,
+        store: StateStore,
+        projects: ProjectSnapshots,
+        snapshots: SnapshotOperations,
+        files: SnapshotReader,
+        containers: BackupContainers,
     ) -> None:
         self._store = store
+        self.containers = containers
         self.projects = projects
         self._snapshots = snapshots
         self._files = files
@@ -174,8 +150,16 @@ class BackupRuns:
     async def plan(self, project: str, request: BackupRequest) -> BackupPlan:
         """Return what a backup would save, with the sizes. It makes the same checks, and changes nothing."""
         survey = await self.projects.survey(request.survey_of(project))
-        await check_baseline(survey.inventory, self._store.log.state(BACKUP, project), self._files)
-        return replace(self._plan_of(survey), sizes=await self.projects.surveyor.sizes(survey))
+        return replace(await self._plan_of(survey, _Run("")), sizes=await self.projects.surveyor.sizes(survey))
+
+    async def left_out(self, scopes: Mapping[str, Scope]) -> dict[str, LeftOut]:
+        """Return the volumes and the writable binds that no project has, without those that are no data."""
+        found = left_out(scopes, self._store.views)
+        for path in [name for name in found if name.startswith("/") and found[name] is LeftOut.SHORT_LIVED]:
+            with suppress(DriverError):
+                if (await self._files.examine(path, await self._files.real_path(path))).zone is Zone.NO_DATA:
+                    del found[path]
+        return found
 
     async def report(self, project: str, report: BackupReport, cause: Cause) -> None:
         """Record whether a backup has succeeded. If its run is still open, end the run.
@@ -192,15 +176,7 @@ class BackupRuns:
         elif not (
             report.run and report.failure and (state := self._store.views.backups.get(project)) and state.failure
         ):
-            last = self._store.log.state(BACKUP, project)
-            await self._record(project, report, Baseline(last.mount_points, last.folders), (), cause)
-
-    async def wait_for_restores(self, paths: Sequence[str]) -> None:
-        """Wait for any restore of a snapshot that is overwriting one of the real paths.
-
-        The engine completes such a restore even if its client was interrupted, and nobody may write there meanwhile.
-        """
-        await wait_for_snapshots(self._store, list(map(Folder, paths)))
+            await self._record(project, _Run("", report), cause)
 
     async def _watch(self, project: str, every_ns: int, cause: Cause) -> None:
         watch = WatchBackups(project=project, at=self._store.clock.now_ns(), every_ns=every_ns)
@@ -211,24 +187,20 @@ class BackupRuns:
             with trio.move_on_after(REMOVAL_S), suppress(Rejected, DriverError):  # They expire in any case.
                 await self._keep_only_base(project, run, cause)
             with suppress(DriverError):  # It is recorded as soon as the log can be written.
-                await self._record(project, run.report, run.baseline, run.undecided, cause)
+                await self._record(project, run, cause)
         finally:
             del self._runs[project]
             run.ended.set()
 
-    async def _record(
-        self, project: str, report: BackupReport, baseline: Baseline, undecided: tuple[str, ...], cause: Cause
-    ) -> None:
-        failure = printable(without_credentials(report.failure[:FAILURE_LENGTH_MAX])).rstrip(".")
+    async def _record(self, project: str, run: _Run, cause: Cause) -> None:
+        failure = printable(without_credentials(run.report.failure[:FAILURE_LENGTH_MAX])).rstrip(".")
         end = EndBackup(
             project=project,
             at=self._store.clock.now_ns(),
-            backup_id=report.backup_id,
+            backup_id=run.report.backup_id,
             failure=failure,
-            mount_points=baseline.mount_points,
-            undecided=undecided,
-            folders=baseline.folders,
-            checked_paths=baseline.checked_paths,
+            undecided=run.undecided,
+            group=run.group or self._store.log.state(BACKUP, project).group,
         )
         await self._store.record_outcome(end, cause=cause)
 
@@ -281,10 +253,8 @@ class BackupRuns:
     async def _take_once(self, project: str, request: BackupRequest, run: _Run, emit: Emit, cause: Cause) -> None:
         run.snapshot_name = ""
         survey = await self.projects.survey(request.survey_of(project))
-        run.baseline = await check_baseline(survey.inventory, self._store.log.state(BACKUP, project), self._files)
-        plan = self._plan_of(survey)
-        run.undecided = plan.undecided
-        await emit({"Plan": plan})
+        plan = await self._plan_of(survey, run)
+        await emit({"Plan": replace(plan, containers=await self.containers.describe(survey.containers))})
         if sources := [tree.source for tree in survey.snapshot_trees]:
             earlier = (snapshot.volume for snapshot in self._own_snapshots(project))
             run.snapshot_name = self._snapshots.new_name("backup-", [*sources, *earlier])
@@ -292,16 +262,21 @@ class BackupRuns:
             terms = SnapshotTerms(KEEP_NS, is_for_backup=True)
             await self.projects.take(survey, run.snapshot_name, terms, Progress(), cause)
 
-    def _plan_of(self, survey: Survey) -> BackupPlan:
-        views = self._store.views
-        upgrades = views.upgrades.get(survey.request.project)
-        held = upgrades.held_versions if upgrades else ()
+    async def _plan_of(self, survey: Survey, run: _Run) -> BackupPlan:
+        store, project = self._store, survey.request.project
+        new_name = f"{timestamp_of(store.clock.now_ns())[:8]}-{run.run_id[:6]}"
+        last = store.log.state(BACKUP, project).group
+        run.group = await next_group(survey.inventory, last, new_name, self._files, store.views)
+        run.undecided = tuple(map(printable, undecided(survey.inventory)))
+        held = store.log.state(UPGRADE, project).held_versions
         return BackupPlan(
             inventory=survey.inventory,
-            undecided=tuple(map(printable, undecided(survey.inventory))),
-            containers=[state.container_id for state in survey.containers],
+            undecided=run.undecided,
+            group=run.group.name,
+            lost=tuple(source.name for source in run.group.lost),
+            mount_points=sorted({point for source in run.group.sources for point in source.mount_points}),
             held_images=sorted({image_id for version in held for image_id in version.images.values()}),
-            writable_folders=sorted({folder for writer in writers_of_host(views) for folder in writer.folders}),
+            writable_folders=writable_folders(store.views),
             other_projects={path: name for path, name in survey.facts.foreign.items() if path.startswith("/")},
         )
 

@@ -13,17 +13,17 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.events import EarlierRuns
 from engine.aggregates.container.id_rules import default_range_warnings
 from engine.aggregates.container.log_options import LogDriver, split_secrets
 from engine.aggregates.container.merge import merge
 from engine.aggregates.container.rules import RuleFacts
-from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.actor import parse_actor
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
-from engine.aggregates.values.container.recipe import Recipe
+from engine.aggregates.values.container.recipe import Gap, Recipe
 from engine.aggregates.values.container.secrets import split_config
 from engine.aggregates.values.container.security import security_option
 from engine.aggregates.values.encrypted import EncryptedValue
@@ -46,7 +46,7 @@ from engine.operations.swarm.attachments import with_swarm_networks
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.planning import transactions
 from engine.planning.container import random_names
-from engine.planning.container.create import ContainerPlanner, Request, with_anonymous_volumes_of
+from engine.planning.container.create import ContainerPlanner, Request
 from engine.planning.transactions import unpublished_port_warnings
 from engine.reactors.container import ids
 from engine.reactors.container.removal_delay import RemovalDelay
@@ -56,19 +56,34 @@ from engine.reactors.network.subnet_conflicts import subnet_warnings
 from engine.reactors.settings import LiveSettings
 
 
+class Heritage(msgspec.Struct, frozen=True, kw_only=True):
+    """What the engine knew about a container beyond its settings. `Recipe` describes `uid`, `gap` and `has_consent`.
+
+    Attributes:
+        has_recipe: False if the new request has the merged settings, which must not become a recipe.
+        earlier: The new container's past, if it comes from a backup.
+    """
+
+    has_recipe: bool
+    uid: int | None
+    gap: Gap | None
+    has_consent: bool
+    earlier: EarlierRuns | None
+
+
 class CreateOptions(msgspec.Struct, frozen=True, kw_only=True):
     """What a client chooses besides the container's configuration.
 
     Attributes:
         platform: The platform that the image must have, as `linux/arm64`; "" for any.
         writable_submounts: Mounts below a read-only bind stay writable, as they did before API 1.44.
-        predecessor: The container that it replaces in an upgrade, and whose anonymous volumes and creator it gets.
+        heritage: What it takes over from a container that it replaces.
         image_id: The image to use, whatever the name in the configuration stands for now; or "".
     """
 
     platform: str = ""
     writable_submounts: bool = False
-    predecessor: ContainerState | None = None
+    heritage: Heritage | None = None
     image_id: str = ""
 
 
@@ -143,8 +158,8 @@ class ContainerCreator:
         config, host = await self._adjuster.adjust(container_id, name, config, request.host)
         request = replace(request, host=host)
         plan = planner.plan(request, image, config, container_id, name=name, at=store.clock.now_ns())
-        if options.predecessor is not None:
-            plan = replace(plan, command=with_anonymous_volumes_of(options.predecessor, plan.command))
+        if options.heritage is not None:
+            plan = replace(plan, command=replace(plan.command, earlier=options.heritage.earlier))
         volumes = map(ObjectRef.volume, transactions.volume_names(plan.command.mounts))
         store.docker_import.check_free((ObjectRef.container(name), *volumes))
         await self._check_mounted_images(plan.command)
@@ -158,15 +173,16 @@ class ContainerCreator:
     async def _recipe(
         self, container_id: ContainerID, request: Request, options: CreateOptions, cause: Cause
     ) -> Recipe | None:
-        if request.origin is not None or request.host.auto_remove:
+        heritage = options.heritage
+        if request.origin is not None or request.host.auto_remove or (heritage and not heritage.has_recipe):
             return None
-        earlier = options.predecessor and options.predecessor.recipe
         return Recipe(
             config=await self._encrypt(container_id, request.config),
-            uid=earlier.uid if earlier else parse_actor(cause.actor).host_user,
+            uid=heritage.uid if heritage else parse_actor(cause.actor).host_user,
             platform=options.platform,
             writable_submounts=options.writable_submounts,
-            has_consent=bool(earlier and earlier.has_consent),
+            gap=heritage.gap if heritage else None,
+            has_consent=bool(heritage and heritage.has_consent),
         )
 
     async def _with_log_plugin(self, facts: RuleFacts, host: HostConfig) -> RuleFacts:

@@ -6,14 +6,12 @@ from contextlib import suppress
 from datetime import datetime
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import TEMPORARY_FOLDER, Folder, is_within
-from engine.aggregates.values.volume.resolved_path import ResolvedPath
 from engine.drivers.interfaces.host import MountChange, ProcessTable
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import HostPathReader
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method, Mount, Purpose
+from engine.formats.project.inventory import Category, Entry, Inventory, Kind, Method, Mount, Obstacle, Purpose
 from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError, Rejected
@@ -21,7 +19,6 @@ from engine.operations.container.files import ContainerFiles
 from engine.planning.project.inventory import data_of
 from engine.planning.project.mounts import ReplacedSource
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
-from engine.planning.project.refusals import refusal
 from engine.planning.snapshot import about_companions
 
 _UNCHECKED = (Category.NO_DATA, Category.SYSTEM, Category.EXCLUDED)
@@ -48,16 +45,16 @@ class MountChecks:
         self._processes = processes
         self._container_files = container_files
 
-    async def refusals(self, inventory: Inventory) -> list[Omission]:
-        """Return a refusal for each source that is gone, was replaced, or was redirected by a container."""
-        found = []
+    async def faults(self, inventory: Inventory) -> dict[str, Obstacle]:
+        """Return an obstacle for each source that is gone, was replaced, or was redirected by a container."""
+        found = {}
         for entry in inventory:
             if entry.kind is Kind.VOLUME or entry.obstacle is not None:
                 continue
             for mount in entry.mounts:
                 state = self._store.views.containers.get(mount.container_id)
                 if state is not None and (problem := await self._problem(inventory, entry, mount, state)):
-                    found.append(refusal(f"source {entry.source}", *problem))
+                    found[entry.source] = Obstacle(*problem, is_fault=True)
                     break
         return found
 
@@ -115,7 +112,7 @@ class MountChecks:
             now = await self._paths.resolve(source)
             if redirect := find_redirect(source, now, earlier, writers_of_host(views)):
                 return redirect.message, ""
-        if await self._has_become_file(inventory, entry, mount, state, earlier):
+        if await self._has_become_file(entry, mount, state):
             return f"the folder {mount.source} of {state.name} was replaced by a file", "Move it back."
         if not state.has_been_started or not _is_checked(inventory, entry, mount):
             return None
@@ -127,8 +124,8 @@ class MountChecks:
                 f"{subject} is gone",
                 f"Mount its disk or move it back. If it is gone for good, create it and {restart}.",
             )
-        is_temporary = is_within(Folder(source), TEMPORARY_FOLDER)
-        if source in state.recreated_binds and entry.method is not Method.NONE and not is_temporary:
+        is_harmless = inventory.purpose is Purpose.BACKUP or is_within(Folder(source), TEMPORARY_FOLDER)
+        if source in state.recreated_binds and entry.method is not Method.NONE and not is_harmless:
             return (
                 f"{subject} was missing at a start, which has created an empty one",
                 shell.message(
@@ -157,15 +154,10 @@ class MountChecks:
             )
         return None
 
-    async def _has_become_file(
-        self, inventory: Inventory, entry: Entry, mount: Mount, state: ContainerState, earlier: ResolvedPath | None
-    ) -> bool:
-        """Return whether a container's last start has mounted a folder from a source that is now a file of any type."""
-        if entry.kind is not Kind.FILE or entry.category is Category.EXCLUDED:
+    async def _has_become_file(self, entry: Entry, mount: Mount, state: ContainerState) -> bool:
+        """Return whether a container runs on a folder whose source is now a file of any type."""
+        if entry.kind is not Kind.FILE or entry.category is Category.EXCLUDED or not state.alive:
             return False
-        if not state.alive:
-            # `-v` creates a folder in place of a forgotten file, and an upgrade is how the service then gets the file.
-            return earlier is not None and earlier.is_folder and inventory.purpose is not Purpose.UPGRADE
         if await self._change_of(entry, mount, state) is MountChange.NONE:
             return False
         return bool((await self._container_files.stat(state.container_id, mount.path)).mode & _GO_MODE_DIRECTORY)

@@ -7,7 +7,7 @@ from engine.aggregates.snapshot import ProjectData
 from engine.aggregates.values.container.compose import service_name
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
-from engine.formats.project.inventory import Method
+from engine.formats.project.inventory import Method, Purpose
 from engine.formats.project.listing import with_reason
 from engine.lib.errors import Reason, Rejected
 from engine.operations.project.survey import ProjectSurveyor, Survey, SurveyRequest
@@ -24,7 +24,8 @@ class ProjectSnapshots:
 
     async def survey(self, request: SurveyRequest) -> Survey:
         """Return the checked survey of a project. Raises Rejected if it has no containers, or has refusals."""
-        if not self._store.views.containers.of_scope(f"project/{request.project}"):
+        scope = self.surveyor.scope_of(request)
+        if not (scope.containers or (scope.volumes and request.purpose is Purpose.BACKUP)):
             remedy = "after `docker compose down`, run `docker compose create` first"
             raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {request.project}; {remedy}")
         survey = await self.surveyor.check(await self.surveyor.survey(request))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL, owning_project, project_scope
+from engine.aggregates.values.container.compose import CONFIG_FILES_LABEL, PROJECT_LABEL, project_scope
 from engine.aggregates.values.upgrade import Omission
 from engine.aggregates.values.volume.folders import Data, Folder, SingleFile, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.path_info import Zone
@@ -30,11 +30,12 @@ from engine.formats.project.inventory import (
     Purpose,
     folders_above,
 )
-from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.gocompat.units import human_size
 from engine.operations.project.mount_checks import MountChecks
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
+from engine.planning.project.backup_scopes import Scope, backup_scopes
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify, data_of
 from engine.planning.project.mounts import (
     ForeignPlace,
@@ -43,7 +44,7 @@ from engine.planning.project.mounts import (
     places_of_other_projects,
     volume_named,
 )
-from engine.planning.project.redirects import bind_source, doubt_about
+from engine.planning.project.redirects import doubt_about
 from engine.planning.project.refusals import UNCOPYABLE, refusal, refusals_of
 from engine.planning.project.services import WantedService
 from engine.planning.snapshot import has_own_files, no_snapshots_of, normalized
@@ -57,21 +58,19 @@ class SurveyRequest(NamedTuple):
 
     Attributes:
         services: The services of the Compose file; none if that is not known.
-        compose_files: The Compose files, in addition to those in the labels of the containers.
+        files: The Compose files. A backup saves them, and also names env files here.
         folder: The project's folder, if it is to be saved.
-        own_files: The Compose files and env files, if they are to be saved.
         excluded: The values of `--exclude`: sources, paths of containers that a label leaves out, or paths in a copy.
-        excluded_if_present: Volumes and real paths that are excluded if they are sources, or lie in a copy.
+        is_for_all: `excluded` has only volumes and real paths, some of which may be about other projects.
     """
 
     project: str
     purpose: Purpose
     services: Mapping[str, WantedService] = {}
-    compose_files: Sequence[str] = ()
+    files: Sequence[str] = ()
     folder: str = ""
     excluded: Sequence[str] = ()
-    own_files: Sequence[str] = ()
-    excluded_if_present: Sequence[str] = ()
+    is_for_all: bool = False
 
 
 class Survey(NamedTuple):
@@ -119,15 +118,26 @@ class ProjectSurveyor:
         self._paths = paths
         self._mount_checks = mount_checks
 
+    def scope_of(self, request: SurveyRequest) -> Scope:
+        """Return the containers of a project, and the volumes that count although none of those may mount them."""
+        views = self._store.views
+        if request.purpose is Purpose.BACKUP:
+            return backup_scopes(views, self._store.clock.now_ns()).get(request.project, Scope([], []))
+        scope = Scope(views.containers.of_scope(project_scope(request.project)), [])
+        if request.purpose is Purpose.EXPORT:
+            scope.volumes.extend(v.name for v in views.volumes if v.labels.get(PROJECT_LABEL) == request.project)
+        return scope
+
     async def survey(self, request: SurveyRequest) -> Survey:
         """Find what each source of a project is. A source that cannot be examined gets that error as its obstacle."""
         views = self._store.views
-        containers = views.containers.of_scope(project_scope(request.project))
+        containers, own_volumes = self.scope_of(request)
         finder = _SourceFinder(self._files, self._paths)
         mounts = mounts_of(containers, request.services, views)
         if request.purpose is Purpose.BACKUP:  # The containers say what the data is. The file only adds to it.
             deployed = {(mount.service, mount.path) for mount in mounts if mount.container_id}
-            mounts = [mount for mount in mounts if mount.container_id or (mount.service, mount.path) not in deployed]
+            added = (mount for mount in mounts if (mount.service, mount.path) not in deployed)
+            mounts = [*(m for m in mounts if m.container_id), *(m for m in added if m.source in own_volumes)]
         for mount in mounts:
             if isinstance(parse_data(mount.source), Folder):
                 await finder.add_path(mount.source, mount)
@@ -141,25 +151,24 @@ class ProjectSurveyor:
                 companion = companion or await self._mount_checks.find_journal(found.mounts)
                 finder.sources[source] = found._replace(companion=companion)
         facts = ProjectFacts(request.project, request.purpose, tuple(request.services), finder.sources)
-        if request.purpose is not Purpose.UPGRADE:
-            mounted = {point.name for state in containers for point in state.mounts}  # Some stand for folders.
-            for volume in views.volumes:
-                if volume.labels.get(PROJECT_LABEL) == request.project and volume.name not in mounted:
-                    finder.sources.setdefault(volume.name, SourceFacts(Kind.VOLUME))
+        mounted = {point.name for state in containers for point in state.mounts}  # Some stand for folders.
+        for volume in filter(None, map(views.volumes.get, set(own_volumes) - mounted)):
+            finder.sources.setdefault(volume.name, SourceFacts(Kind.VOLUME, has_files=has_own_files(volume)))
+        required, optional = ((), request.excluded) if request.is_for_all else (request.excluded, ())
         if request.purpose is Purpose.BACKUP:
             places = places_of_other_projects(request.project, views)
             facts = facts._replace(
                 folder=await finder.add_path(normalized(request.folder)) if request.folder else "",
-                files=[await finder.add_path(normalized(path)) for path in request.own_files],
-                excluded=[source for value in request.excluded for source in await finder.add_excluded(value)],
+                files=[await finder.add_path(normalized(path)) for path in request.files],
+                excluded=[source for value in required for source in await finder.add_excluded(value)],
                 paths_without_data=await self._files.paths_without_data(),
-                foreign=await finder.saved_by_others(places, request.excluded_if_present),
+                foreign=await finder.saved_by_others(places, optional),
             )
             finder.doubt_links(views)
         facts = facts._replace(obstacles=finder.errors)
         inventory = classify(facts)
         _check_exclusions(inventory)
-        if present := [source for source in request.excluded_if_present if _can_exclude(inventory, source)]:
+        if present := [source for source in optional if _can_exclude(inventory, source)]:
             excluded = [source if source in finder.sources else await finder.add_path(source) for source in present]
             facts = facts._replace(excluded=[*facts.excluded, *excluded])
             inventory = classify(facts)
@@ -167,9 +176,11 @@ class ProjectSurveyor:
 
     async def check(self, survey: Survey) -> Survey:
         """Find out whether each tree can be saved and restored, and return the survey with obstacles and refusals."""
-        if changed := await self._mount_checks.refusals(survey.inventory):
-            return survey._replace(refusals=changed)
-        facts, inventory = survey.facts, survey.inventory
+        faults = await self._mount_checks.faults(survey.inventory)
+        if faults and survey.inventory.purpose is not Purpose.BACKUP:
+            return survey._replace(refusals=[refusal(f"source {s}", f.problem, f.remedy) for s, f in faults.items()])
+        facts = survey.facts._replace(obstacles={**survey.facts.obstacles, **faults})
+        inventory = classify(facts)
         sizes: dict[str, CopySize] = {}
         checked: set[str] = set()
         refusals = list(refusals_of(inventory))
@@ -193,7 +204,8 @@ class ProjectSurveyor:
             try:
                 obstacle = await self._obstacle(survey, tree)
             except (DriverError, Rejected) as error:
-                obstacle = Obstacle(error.message)
+                is_fault = isinstance(error, DriverError) and error.kind is not ErrorKind.INVALID
+                obstacle = Obstacle(error.message, is_fault=is_fault)
             if obstacle is not None:
                 obstacles[tree.source] = obstacle
         limited = (Category.WRITABLE, Category.READ_ONLY)
@@ -262,7 +274,7 @@ class ProjectSurveyor:
 
     async def _compose_files(self, survey: Survey) -> list[Folder]:
         labelled = ((state.config.labels or {}).get(CONFIG_FILES_LABEL, "").split(",") for state in survey.containers)
-        named = {path for paths in (survey.request.compose_files, *labelled) for path in paths if path.startswith("/")}
+        named = {path for paths in (survey.request.files, *labelled) for path in paths if path.startswith("/")}
         return [Folder(await self._files.real_path(normalized(path))) for path in named]
 
     async def _lack_of_room(self, survey: Survey) -> list[Omission]:
@@ -280,31 +292,15 @@ class ProjectSurveyor:
         advice = "Free space in the data root, or leave out media and caches with the label `ishmael.snapshot: -PATH`."
         return [refusal("room", text, advice)]
 
+    async def check_journals(self, survey: Survey) -> None:
+        """Raise Rejected if a container that was stopped since the survey has left a journal beside a single file."""
+        for tree in (tree for tree in survey.snapshot_trees if tree.kind is Kind.FILE):
+            if problem := await self._mount_checks.find_journal(tree.mounts):
+                raise Rejected(Reason.CONFLICT, problem)
+
     async def replaced_sources(self, survey: Survey) -> list[ReplacedSource]:
         """Return the files and folders of which a running container has a former one."""
         return await self._mount_checks.replaced_sources(survey.inventory)
-
-    async def writers_of(self, project: str, paths: Sequence[str]) -> dict[str, str]:
-        """Return those of the absolute paths that a project's containers can change, each with such a container.
-
-        A container can change what lies in one of its writable mounts, and where a link in such a mount leads.
-        """
-        views = self._store.views
-        writable: dict[str, str] = {}
-        for state in (state for state in views.containers if owning_project(state.config.labels) == project):
-            for point in (point for point in state.mounts if point.rw and point.type in ("bind", "volume")):
-                source = bind_source(point, views) or point.source
-                at_start = state.resolved_binds.get(source)
-                for resolved in filter(None, (at_start, await self._paths.resolve(source) if source else None)):
-                    writable[resolved.real_path] = state.name
-        found = {}
-        for path in paths:
-            resolved = await self._paths.resolve(path)
-            way = (resolved.real_path, *(link.path for link in resolved.links))
-            places = (place for step in way for place in (step, *folders_above(step)))
-            if name := next(filter(None, map(writable.get, places)), ""):
-                found[path] = name
-        return found
 
     async def sizes(self, survey: Survey) -> dict[str, int]:
         """Return the size in bytes of each tree that is saved, by its source. One that cannot be read is omitted."""
@@ -365,7 +361,7 @@ class _SourceFinder:
             resolved = await self._paths.resolve(path)
             info = await self._files.examine(path, resolved.real_path)
         except DriverError as error:
-            self.errors[resolved.real_path] = Obstacle(error.message)
+            self.errors[resolved.real_path] = Obstacle(error.message, is_fault=True)
             self.sources.setdefault(resolved.real_path, SourceFacts(Kind.FOLDER))
             return resolved.real_path
         found = SourceFacts(Kind.FILE if info.is_file else Kind.FOLDER, info.zone, info.exists)

@@ -11,6 +11,7 @@ import msgspec
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.swarm.cluster import STACK_LABEL
 from engine.eventlog.store import StateStore
 from engine.lib import shell
 from engine.lib.errors import Reason, Rejected
@@ -22,8 +23,6 @@ from engine.reactors.retention import RetentionPolicy
 lazy from engine.operations.swarm.networks import SwarmNetworks
 lazy from engine.operations.swarm.services import ServiceOperations
 lazy from engine.operations.swarm.volumes import ClusterVolumes
-
-STACK_LABEL = "com.docker.stack.namespace"
 
 
 class SwarmBackend(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from engine.aggregates.catalog import UPGRADE
@@ -131,7 +132,6 @@ class UpgradePlanner:
             stopped += (state for state in run.plan.containers if self._writes(state, saved))
         grace_s = (stop_timeout_s(state, config.default_stop_timeout_s) for state in stopped)
         limits = self._observer.limits(run.request.timeout)
-        invocation = run.request.invocation
         return Assignment(
             sources=self._surveyor.snapshot_sources(run.survey),
             left_out=run.survey.left_out,
@@ -142,13 +142,14 @@ class UpgradePlanner:
             tags=run.plan.images.tags_to_set(run.plan.services),
             stop_timeout_s=limits.timeout_s + sum(EXTENSION_S_MAX if seconds < 0 else seconds for seconds in grace_s),
             timeout_ns=run.request.timeout,
+            check_stopped=partial(self._surveyor.check_journals, run.survey),
             writable=[
                 parse_data(mount.source)
                 for entry in run.survey.inventory
                 for mount in entry.mounts
                 if entry.is_writable
             ],
-            compose_files=invocation.compose_files if invocation else (),
+            compose_files=run.request.files,
             deploy=deploy,
         )
 

@@ -3,7 +3,6 @@
 from engine.aggregates.catalog import TIMER
 from engine.aggregates.decider import Cause
 from engine.aggregates.timer import UPGRADES, RecordUpgrade, UpgradeRecord
-from engine.aggregates.values.actor import parse_actor
 from engine.aggregates.values.upgrade import Outcome
 from engine.eventlog.store import StateStore
 from engine.planning.upgrade.messages import is_complete_but_for_choices
@@ -34,8 +33,6 @@ class UpgradeRecords:
             return
         if request.online or (not request.only and is_complete_but_for_choices(outcome)):
             record = UpgradeRecord(
-                uid=parse_actor(cause.actor).host_user,
-                invocation=request.invocation or (former.invocation if former else None),
                 no_rollback=request.no_rollback,
                 is_online=request.online,
                 timeout_ns=request.timeout,

@@ -54,6 +54,7 @@ class Assignment(NamedTuple):
         tags: The tags to set before `compose up`, each with the `name@digest` or the id of its image.
         stop_timeout_s: The time that the client gets for `compose stop`.
         timeout_ns: The user's `--timeout`, or 0.
+        check_stopped: Raises Rejected if the stop has left a part of the data where the snapshot would not have it.
         writable: The sources that the inventory knows to be writable, whether the snapshot has them or not.
         deploy: Takes the place of the client and its Compose.
         compose_files: The files that the labels of new containers are to name, if Compose gets their model on its
@@ -69,6 +70,7 @@ class Assignment(NamedTuple):
     tags: Mapping[str, str]
     stop_timeout_s: float
     timeout_ns: int
+    check_stopped: Callable[[], Awaitable[None]]
     writable: Collection[Data] = ()
     compose_files: Sequence[str] = ()
     deploy: Deploy | None = None

@@ -83,7 +83,7 @@ class Updates:
         has_consent = record is not None
         if project.startswith(LONE_PREFIX):  # Another container may have had this name.
             has_consent = all(state.recipe and state.recipe.has_consent for state in states)
-        record = record or UpgradeRecord(uid=None) if has_consent or is_asked else None
+        record = record or UpgradeRecord() if has_consent or is_asked else None
         return coverage_of(project, states, volumes, record, store.views)
 
     async def run(
@@ -111,7 +111,7 @@ class Updates:
                 consenting = AmendRecipe(container_id=containers[0].container_id, has_consent=True)
                 await self._store.log.execute(consenting, cause=cause)
             elif options.is_repeated and (is_lone or record is not None):
-                record = record or UpgradeRecord(uid=None)
+                record = record or UpgradeRecord()
                 request = replace(request, no_rollback=record.no_rollback, timeout=record.timeout_ns)
             elif options.is_repeated and not (await self._planner.plan(project, request)).survey.snapshot_trees:
                 running = next(state for state in containers if not is_stopped(state))

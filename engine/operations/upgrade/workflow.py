@@ -159,6 +159,7 @@ class UpgradeWorkflow:
 
         async def stop() -> None:
             await until_first(stop_services, partial(self._observer.pass_stop_signals_on, assignment.stopped_ids))
+            await assignment.check_stopped()
 
         async def stop_services() -> None:
             uses_compose = assignment.stopped_services and assignment.deploy is None

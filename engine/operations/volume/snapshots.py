@@ -20,6 +20,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from itertools import dropwhile, permutations
 from typing import NamedTuple
 
@@ -193,11 +194,12 @@ class SnapshotOperations:
             problem = f"container {state.name} has {printable(path)} mapped or open for writing"
             raise Rejected(Reason.CONFLICT, f"{problem}: {how_to_stop(state)}")
 
-    async def find_companion(self, file: SingleFile) -> str:
+    async def find_companion(self, file: SingleFile, *, is_paused: bool = False) -> str:
         """Return why a single file alone is not the data of a running container, with the remedy; "" if it is.
 
         A database keeps its latest rows in a file beside its main one, whose name begins with the same name. If only
         the main file is bound, that *companion* lies in the container's own layer, and is in no snapshot.
+        SQLite's `-journal` lasts for one transaction, so it counts only if the container `is_paused` for the snapshot.
         """
         views = self._store.views
         for state in (state for state in views.containers if state.alive):
@@ -211,6 +213,7 @@ class SnapshotOperations:
                     for path in await self._processes.files_being_written(pids, point.destination)
                     if posixpath.dirname(path) == posixpath.dirname(point.destination)
                     and not any(is_within(Folder(path), destination) for destination in shared)
+                    and (is_paused or not path.endswith("-journal"))
                 ]
                 if companions:
                     return about_companions(state, point.destination, companions)
@@ -220,8 +223,14 @@ class SnapshotOperations:
         """Raise Rejected if one of the sources is a single file whose snapshot would lack a part of its data."""
         for source in sources:
             found = await self._identified(source)
-            if isinstance(found, SingleFile) and (problem := await self.find_companion(found)):
-                raise Rejected(Reason.CONFLICT, f"file {found.name} cannot have snapshots: {problem}")
+            if problem := await self._about_companion([found], is_paused=False):
+                raise Rejected(Reason.CONFLICT, problem)
+
+    async def _about_companion(self, sources: Iterable[VolumeState | Folder], *, is_paused: bool = True) -> str:
+        for file in sources:
+            if isinstance(file, SingleFile) and (problem := await self.find_companion(file, is_paused=is_paused)):
+                return f"file {file.name} cannot have snapshots: {problem}"
+        return ""
 
     async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes]:
         """Yield a line of JSON for each file that has changed since a snapshot."""
@@ -257,8 +266,9 @@ class SnapshotOperations:
         if stop_writers is None:
             self._reactor.freezer.check(map(data_in, volumes))
         async with self._begun(requests, cause):
+            check = partial(self._about_companion, volumes)
             sizes = await self._reactor.copy(
-                requests, volumes, progress, cause, is_for_swap=False, stop_writers=stop_writers
+                requests, volumes, progress, cause, is_for_swap=False, find_problem=check, stop_writers=stop_writers
             )
             self._check_sources(volumes)
             reports = [

@@ -83,6 +83,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     networking: NetworkingConfig = NetworkingConfig()
     task_files: frozenset[str] = frozenset()
     """The sources of those mounts that are a task's secrets and configs."""
+    inherited_volumes: Mapping[str, str] = {}
+    """The volume to use at each path where the container would get a new, anonymous one."""
     origin: ContainerOrigin | None = None
     """Set for an import. The configuration is then complete: it has the defaults of its image and of dockerd."""
 
@@ -149,7 +151,7 @@ class ContainerPlanner:
         config = replace(config, exposed_ports={port: {} for port in exposed_ports(config.exposed_ports or ())} or None)
         config = self._with_hostname(config, host, container_id)
         config = with_inherited_dependencies(config, self._views.containers)
-        mounts = self._mounts(config, host, request.origin)
+        mounts = self._mounts(config, host, request)
         runtime = host.runtime or self._daemon.default_runtime
         if runtime in self._daemon.runtimes and any(point.subpath or point.type == "image" for point in mounts):
             raise Rejected(Reason.NOT_IMPLEMENTED, f"runtime {runtime}: image mounts and subpaths are not supported")
@@ -254,14 +256,20 @@ class ContainerPlanner:
         hostname = self._hostname if host.network_mode == "host" else short(container_id)
         return replace(config, hostname=hostname)
 
-    def _mounts(
-        self, config: ContainerConfig, host: HostConfig, origin: ContainerOrigin | None
-    ) -> tuple[MountPoint, ...]:
+    def _mounts(self, config: ContainerConfig, host: HostConfig, request: Request) -> tuple[MountPoint, ...]:
+        origin = request.origin
+
         def mounts_of(reference: str) -> tuple[MountPoint, ...]:
             return self._find_container(reference).mounts if origin is None else ()
 
         points = mount_points(config, host, new_name=self._new_name, mounts_of=mounts_of)
         points = points if origin is None else origin.all_mounts(points)
+        points = tuple(
+            replace(point, name=request.inherited_volumes.get(point.destination, point.name))
+            if point.anonymous
+            else point
+            for point in points
+        )
         return tuple(self._with_source(following_data_root(point, host, self._daemon.data_root)) for point in points)
 
     def _with_source(self, point: MountPoint) -> MountPoint:
@@ -335,18 +343,6 @@ class ContainerPlanner:
             return self._find_container(name)
         except Rejected as error:
             raise Rejected(error.reason, f"could not get container for {name}: {error.message}") from error
-
-
-def with_anonymous_volumes_of(predecessor: ContainerState, command: CreateContainer) -> CreateContainer:
-    """Give a new container the volumes of the one that it replaces, wherever it would get a new, anonymous one."""
-    former = {point.destination: point for point in predecessor.mounts if point.type == "volume"}
-    mounts = (
-        replace(point, name=old.name, source=old.source, driver=old.driver)
-        if point.anonymous and (old := former.get(point.destination))
-        else point
-        for point in command.mounts
-    )
-    return replace(command, mounts=tuple(mounts))
 
 
 def volumes_of(command: CreateContainer, drivers: Mapping[str, VolumeDriver] = DOCKERS) -> tuple[CreateVolume, ...]:

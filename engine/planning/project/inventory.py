@@ -35,6 +35,7 @@ class SourceFacts(NamedTuple):
         links: The target of each symbolic link on the way of the mounts, by the link's path.
         companion: Why a single file alone is not its container's data, or "".
         doubtful_link: Why a container may have chosen this source, by a link on the way to it; or "".
+        has_files: It is a volume that no service mounts, and its files are in the data root.
     """
 
     kind: Kind
@@ -44,6 +45,7 @@ class SourceFacts(NamedTuple):
     links: Mapping[str, str] = {}
     companion: str = ""
     doubtful_link: str = ""
+    has_files: bool = False
 
 
 class ProjectFacts(NamedTuple):
@@ -98,7 +100,7 @@ def _entry(source: str, parent: Entry | None, facts: ProjectFacts) -> Entry:
     category = _category(source, parent, facts)
     obstacle = facts.obstacles.get(source)
     if found.companion and category in (Category.PARTIAL_FILE, Category.LEFT_OUT):
-        obstacle = Obstacle(found.companion)
+        obstacle = Obstacle(found.companion, is_fault=True)
     elif category is Category.BEHIND_LINK:
         obstacle = Obstacle(found.doubtful_link)
     method = Method.NONE
@@ -133,7 +135,7 @@ def _category(source: str, parent: Entry | None, facts: ProjectFacts) -> Categor
     if found.doubtful_link and (parent is None or parent.method is Method.NONE):
         return Category.BEHIND_LINK
     if found.kind is Kind.VOLUME and not found.mounts:
-        return Category.UNUSED
+        return Category.WRITABLE if found.has_files and facts.purpose is Purpose.BACKUP else Category.UNUSED
     if found.kind is Kind.VOLUME and facts.purpose is Purpose.EXPORT:
         return Category.WRITABLE
     if any(mount.label is Label.LEAVE_OUT for mount in found.mounts):

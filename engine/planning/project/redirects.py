@@ -114,11 +114,17 @@ def last_resolved(state: ContainerState, source: str, views: Views) -> ResolvedP
 
 
 def writers_of_host(views: Views) -> Iterator[Writer]:
-    """Yield each container that has been started. Removed ones count as long as they can be restored."""
+    """Yield each container that has run, here or before its backup.
+
+    Removed ones count as long as they can be restored."""
     removed = (_with_removed(ContainerID(record.removed.key), views) for record in views.kept)
     for state in (*views.containers, *filter(None, removed)):
-        if state.has_been_started:
+        if state.has_been_started or state.is_from_backup:
             yield Writer(state.name, list(_writable_paths(state, views)))
+
+
+def writable_folders(views: Views) -> list[str]:
+    return sorted({folder for writer in writers_of_host(views) for folder in writer.folders})
 
 
 def _writable_paths(state: ContainerState, views: Views) -> Iterator[str]:

@@ -26,53 +26,48 @@ def refusal(key: str, text: str, advice: str) -> Omission:
 
 
 def refusals_of(inventory: Inventory) -> Iterator[Omission]:
-    """Yield the obstacles that stop the command. It goes on despite the others, and names their entries as not saved.
+    """Yield the obstacles that stop an upgrade. Other commands go on, and name those entries as not saved.
 
-    An export goes on despite all of them. An upgrade does so for data that no service of the Compose file mounts,
-    because no label can name that, and no new container has it.
+    An upgrade does so for data that no service of the Compose file mounts, because no label can name that, and no new
+    container has it.
     """
-    if inventory.purpose is Purpose.EXPORT:
+    if inventory.purpose is not Purpose.UPGRADE:
         return
     by_service: dict[str, dict[str, Obstacle]] = {}
     for entry in inventory:
-        if entry.obstacle is None or entry.is_undecided:
-            continue
-        if entry.category is Category.WRITABLE and (mount := inventory.mount_to_label(entry)):
+        if entry.obstacle and entry.category is Category.WRITABLE and (mount := inventory.mount_to_label(entry)):
             by_service.setdefault(mount.owner, {})[mount.path] = entry.obstacle
-        elif inventory.purpose is Purpose.BACKUP:
-            yield refusal(f"data {entry.source}", *_about_backup(entry, entry.obstacle))
     for service, obstacles in by_service.items():
         yield _with_labels(inventory, service, obstacles)
 
 
 def undecided(inventory: Inventory) -> Iterator[str]:
-    """Yield a sentence for each entry that a backup lacks until the user decides about it, with both choices."""
+    """Yield a sentence for each entry that a backup lacks until the user decides about it, with the choices."""
     for entry in (entry for entry in inventory if entry.is_undecided):
-        choices = [shell.message(t"use `--exclude {entry.source}` to keep it out")]
-        mount = inventory.mount_to_label(entry)
-        if entry.category is Category.BEHIND_LINK:
-            choices.insert(0, "remove that link, or name the real path in the Compose file if you have made the link")
-        elif mount is not None and _can_be_copied(entry):
-            label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
-            choices.insert(0, f"give {mount.service} the label `{label}` to have it copied")
-            if entry.is_writable:
-                choices[0] += " while in use, which is not safe for a database"
-                choices.insert(0, "move it to a folder such as /srv")
-        yield f"{with_reason(entry)}: {', or '.join(choices)}"
+        choices = [*_ways_to_save(inventory, entry), shell.message(t"use `--exclude {entry.source}` to keep it out")]
+        if entry.obstacle and entry.obstacle.is_fault:
+            yield f"{entry.name}: {entry.obstacle.problem}. {entry.obstacle.remedy}".rstrip(". ")
+        else:
+            yield f"{with_reason(entry)}: {', or '.join(choices)}"
 
 
-def _can_be_copied(entry: Entry) -> bool:
-    if entry.kind is Kind.VOLUME:  # If no label overrules its obstacle, its files are not on this host.
-        return entry.obstacle is not None and entry.obstacle.may_include
-    return entry.source not in UNCOPYABLE
-
-
-def _about_backup(entry: Entry, obstacle: Obstacle) -> tuple[str, str]:
-    if entry.category is Category.WRITABLE:
-        return obstacle.problem, "Its service is not in the Compose file: name its profile, or remove it."
-    return f"{entry.name} cannot be saved: {obstacle.problem}", shell.message(
-        t"To do without it, use `--exclude {entry.source}`."
-    )
+def _ways_to_save(inventory: Inventory, entry: Entry) -> Iterator[str]:
+    mount = inventory.mount_to_label(entry)
+    is_only_large = entry.obstacle is not None and entry.obstacle.may_include
+    if entry.category is Category.BEHIND_LINK:
+        yield "remove that link, or name the real path in the Compose file if you have made the link"
+    elif mount is None and is_only_large:
+        yield "raise `folder-snapshot-limit`"
+    # If no label overrules the obstacle of a volume, its files are not on this host.
+    elif mount is not None and (is_only_large if entry.kind is Kind.VOLUME else entry.source not in UNCOPYABLE):
+        if entry.category is Category.SYSTEM:
+            yield "move it to a folder such as /srv"
+        elif is_only_large and entry.category is Category.WRITABLE:
+            label = _label(inventory, mount.service, include=[mount.path], leave_out=())
+            yield f"give {mount.owner} the label `{label}` to save it from the snapshot"
+        label = _label(inventory, mount.service, include=(), leave_out=[mount.path])
+        caution = " while in use, which is not safe for a database" if entry.is_writable else ""
+        yield f"give {mount.owner} the label `{label}` to have it copied{caution}"
 
 
 def _with_labels(inventory: Inventory, service: str, obstacles: dict[str, Obstacle]) -> Omission:

@@ -106,6 +106,8 @@ def _creation(state: ContainerState, removed_at: int, *, was_running: bool) -> C
         checkpoints=state.checkpoints,
         resolved_binds=state.resolved_binds,
         recreated_binds=dict.fromkeys(state.recreated_binds, undo_run),
+        is_from_backup=state.is_from_backup,
+        ran_before_backup=state.ran_before_backup,
         was_interrupted=state.was_interrupted or not is_stopped(state),
         track_record=state.track_record.relieved(removed_at) if state.alive else state.track_record,
     )

@@ -9,7 +9,6 @@ from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.upgrade import UpgradeState
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.reference import parse
-from engine.aggregates.values.upgrade import Invocation
 from engine.lib.errors import Rejected
 from engine.planning.project.services import WantedService
 from engine.planning.upgrade.local_tags import still_aside, tag_of, tagged_id
@@ -59,7 +58,7 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         networks: Compose's hash of each network that it manages, by the network's key in the file.
         network_settings: The settings of those networks, for the ones that an older Compose has created without a hash.
         inactive: The services of inactive profiles.
-        files: The absolute paths of the Compose files that the user has named.
+        files: The absolute paths of the Compose files, without those of `include` and `extends`.
         projects_in_folder: For a project without containers, the others that were deployed from its folder.
         lock: The id of the client's lock on the project; "" if it has none, and so sends no heartbeats.
         only: Update only these services and the others in their parts (parts.py); empty for all services.
@@ -71,7 +70,6 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         timeout: How long the new version may take to pass the check; 0 for the default.
         min_age: For how long a tag must have had its digest; 0 to hold nothing back.
         answers: The answers of the registries, by the names of images in the file.
-        invocation: How the client runs Compose, or None.
         is_from_recipes: The services describe the present containers, and the engine replaces those itself.
         named_service: The service of the container that `--container` names, or "".
         is_repeated: `docker upgrade --all` has sent the request.
@@ -97,7 +95,6 @@ class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     timeout: _Duration = 0
     min_age: _Duration = 0
     answers: dict[str, Answer] = {}
-    invocation: Invocation | None = None
     is_from_recipes: bool = False
     named_service: str = ""
     is_repeated: bool = False

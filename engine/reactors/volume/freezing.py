@@ -4,7 +4,7 @@ Each pause is recorded in the event log together with its snapshot. So if the sn
 the log says which containers must be unpaused (reactors/volume/snapshots.py).
 """
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
@@ -26,8 +26,13 @@ from engine.planning.snapshot import failure_of_restore, writes_to
 
 RELEASE_S = 10.0
 """How long a cancelled request still tries to unpause. After that, the reactor does it."""
+PAUSES_MAX = 25
+_PAUSE_INTERVAL_S = 0.01
 _PAGE_EVENTS = 1024
 _CHANGING = (Status.PAUSING, Status.UNPAUSING)
+
+FindProblem = Callable[[], Awaitable[str]]
+"""Returns why the data is not consistent as the paused containers have left it, or ""."""
 
 
 class Freezer:
@@ -50,30 +55,38 @@ class Freezer:
             raise Rejected(Reason.NOT_IMPLEMENTED, f"an engine without cgroups cannot pause containers: {advice}")
 
     @asynccontextmanager
-    async def frozen(self, snapshots: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
+    async def frozen(
+        self, snapshots: Sequence[CreateSnapshot], find_problem: FindProblem, cause: Cause
+    ) -> AsyncIterator[None]:
         """Keep containers from writing to the volumes and folders of these snapshots during the block.
 
         Running containers with write access are paused, and unpaused afterwards. Other containers that use the data
-        cannot start meanwhile.
+        cannot start meanwhile. If `find_problem` rejects that moment, the containers go on briefly before the next try.
 
         Raises:
-            Rejected: A container cannot be paused, or somebody has unpaused it meanwhile.
+            Rejected: A container cannot be paused, somebody has unpaused it meanwhile, or no moment was suitable.
             DriverError: The log cannot be written, or a container cannot be unpaused.
         """
         store = self._store
+        sources = [parse_data(snapshot.spec.source) for snapshot in snapshots]
         async with self._lock:
-            sources = [parse_data(snapshot.spec.source) for snapshot in snapshots]
-            await wait_for_snapshots(store, sources)
-            writers = await self._settled(partial(self._writers, sources))
-            self.check(sources)
-            held = await self._hold(snapshots, writers, cause)
-            try:
-                await self._wait_for_pauses(snapshots)
-                yield
-                last_position = store.log.position
-            finally:
-                with trio.move_on_after(RELEASE_S, shield=True):
-                    await release_sources(store, [snapshot.reference for snapshot in snapshots], cause)
+            for attempt in range(PAUSES_MAX):
+                await wait_for_snapshots(store, sources)
+                writers = await self._settled(partial(self._writers, sources))
+                self.check(sources)
+                held = await self._hold(snapshots, writers, cause)
+                try:
+                    await self._wait_for_pauses(snapshots)
+                    if not (problem := await find_problem()):
+                        yield
+                        last_position = store.log.position
+                        break
+                finally:
+                    with trio.move_on_after(RELEASE_S, shield=True):
+                        await release_sources(store, [snapshot.reference for snapshot in snapshots], cause)
+                await trio.sleep(attempt * _PAUSE_INTERVAL_S)
+            else:
+                raise Rejected(Reason.CONFLICT, problem)
         await self._check_undisturbed({writer.container_id for writer in writers}, held, last_position)
 
     @asynccontextmanager

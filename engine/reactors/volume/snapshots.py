@@ -32,12 +32,16 @@ from engine.lib.errors import DriverError
 from engine.lib.gocompat.units import binary_bytes
 from engine.planning.snapshot import unused_name
 from engine.reactors.placements import paths_of_volume
-from engine.reactors.volume.freezing import Freezer, release_sources, wait_for_snapshots
+from engine.reactors.volume.freezing import FindProblem, Freezer, release_sources, wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
 
 NAME = "snapshots"
 SWAP_RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 INTERRUPTED = "interrupted by a restart of the engine"
+
+
+async def _no_problem() -> str:
+    return ""
 
 
 class SnapshotReactor:
@@ -65,6 +69,7 @@ class SnapshotReactor:
         cause: Cause,
         *,
         is_for_swap: bool,
+        find_problem: FindProblem = _no_problem,
         stop_writers: StopWriters | None = None,
     ) -> Sequence[int]:
         """Copy the files of each source into the snapshot requested at the same index, and return the sizes in bytes.
@@ -86,7 +91,7 @@ class SnapshotReactor:
                 copies.append(self._copy_of(spec, source))
             else:
                 copies.append(copy._replace(from_snapshot_id=source.spec.snapshot_id))
-        frozen = partial(self.freezer.frozen, requests, cause)
+        frozen = partial(self.freezer.frozen, requests, find_problem, cause)
         freeze = None if isinstance(sources[0], SnapshotState) else frozen
         touched = [request.data for request in requests]
         touched += [Volume(source.name) for source in sources if isinstance(source, VolumeState)]

@@ -1,32 +1,20 @@
 """`docker backup --all` saves a whole host, and `docker backup restore --all` brings it back."""
 
 import re
-import time
 from pathlib import Path
 
 import pytest
 
-from tests.support.backup.server import service, start_command
-from tests.support.backup.shared_server import SharedServer, shared_server
+from tests.support.backup.server import UP, service
+from tests.support.backup.shared_server import SharedServer, lose_everything, shared_server
 from tests.support.upgrade.shared_host import ALICE
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RESTORE = "docker backup restore --all --yes"
 
 
-def start_commands(output: str) -> list[str]:
-    return [line.strip() for line in output.partition("Start them with:\n")[2].splitlines()]
-
-
 def read(server: SharedServer, project: str, *paths: str) -> list[str]:
     return server.run(f"docker exec {project}-app-1 cat {' '.join(paths)}").split()
-
-
-def lose_everything(site: Path) -> None:
-    lost = site / "lost"
-    lost.mkdir()
-    for path in set(site.iterdir()) - {lost, site / "repository"}:
-        path.rename(lost / path.name)
 
 
 def test_a_host_with_two_users_and_shared_folders_comes_back(site: Path) -> None:
@@ -60,9 +48,10 @@ def test_a_host_with_two_users_and_shared_folders_comes_back(site: Path) -> None
         assert "add `--yes`" in new.run("docker backup restore --all", 1)
         assert {path.name for path in site.iterdir()} == {"etc", "lost", "repository"}
         output = new.run(RESTORE)
-        assert "former is left out" in output and "managed is restored without Compose files" in output
-        assert start_commands(new.run(RESTORE)) == start_commands(output)
-        new.run("\n".join(start_commands(output)))
+        assert "former is left out" in output and not new.run("docker ps -q")
+        assert "shop is restored, and runs" in new.run(f"{RESTORE} --start")
+        new.run(f"cd shop; {UP}")
+        assert read(new, "managed", "/data/a") == ["kept"]
         assert read(new, "album", "/photos/a") + read(new, "player", "/music/a") == ["photo", "song"]
         assert read(new, "sudo", "/notes/a") == ["note"]
         assert new.run("docker exec album-app-1 sh -c 'echo $WHO $MODE'") == "alice live\n"
@@ -91,20 +80,19 @@ def test_a_restore_goes_on_past_a_refused_project_and_a_tag_with_two_images(site
 
     with shared_server(site) as new:
         new.write("writer/notes", "mine")
-        output = new.run(RESTORE, 1)
-        assert [command.split()[1] for command in start_commands(output)] == [f"{site}/first"]
+        output = new.run(f"{RESTORE} --start", 1)
+        assert sorted(new.run("docker ps --format '{{.Names}}'").split()) == ["first-app-1", "second-app-1"]
         assert "data comes from the backup of writer, which is not restored" in output
-        assert new.run("ls writer") == "notes\n"
-        (digest,) = re.findall(r"replace it by (\S+)\. ", output)
-        new.run(f"""sed -i 's/"image": "app"/"image": "{digest}"/' second/compose.yaml; mv writer aside""")
-        new.run("\n".join(start_commands(new.run(RESTORE))))
+        assert "The name app means another image here" in output and new.run("ls writer") == "notes\n"
+        new.run("mv writer aside; RESTIC_CACHE_DIR=$PWD/cache docker backup --all")  # It has the old host's name.
+        new.run(f"{RESTORE} --start")
         assert [read(new, project, "/version") for project in ("first", "second")] == [["first"], ["second"]]
         assert read(new, "reader", "/data/a") == ["row"]
 
 
 def test_a_failure_stops_no_other_project_and_all_other_news_is_told_once(site: Path) -> None:
     with shared_server(site) as server:
-        server.run("restic init; mkdir -p big cache; docker run -d --name loner busybox sleep 1000")
+        server.run("restic init; mkdir -p big cache")
         server.deploy("broken", {"app": service(volumes=["./data:/data"])})
         server.deploy("edited", {"app": service(volumes=["./data:/data", "../big:/big:ro"])})
         server.deploy("wiki", {"app": service(volumes=["./data:/data"])})
@@ -118,20 +106,21 @@ def test_a_failure_stops_no_other_project_and_all_other_news_is_told_once(site: 
         assert list(server.conditions()) == ["broken"]
         assert "data/page" in server.saved("wiki") and "big/film" not in server.saved("edited")
         (text,) = server.texts()
-        assert "The backup of edited does not have" in text and "loner is not covered" in text
+        assert "The backup of edited does not have" in text
 
         server.run("mv broken/moved broken/data")
         assert "--exclude" in server.night("--exclude cache").partition("WARNING")[2]
         assert (server.conditions(), server.texts()) == ({}, [text])
 
 
-def test_the_files_of_a_moved_project_are_found_by_its_last_upgrade(site: Path) -> None:
+def test_the_files_of_a_moved_project_are_found_after_the_advice(site: Path) -> None:
     with shared_server(site) as server:
         server.deploy("wiki", {"app": service(pull_policy="never")})
         server.run("restic init; mkdir disk; mv wiki disk/")
         server.night()
-        assert "run `docker upgrade` in their new folder" in server.texts()[0]
-        server.run("cd disk/wiki; docker upgrade")
+        (advice,) = re.findall("run `(.*?)` in their new folder", server.texts()[0])
+        server.run(f"cd disk/wiki; docker backup; {advice}")
+        assert "disk/wiki/compose.yaml" in server.saved("wiki")
         server.deploy("added", {"app": service()})
         server.run("cd added; docker backup")
         assert re.findall("Project (.*):", server.night()) == ["wiki", "added"]  # The one that has waited longest.
@@ -167,7 +156,7 @@ def test_a_project_saves_what_it_reads_unless_another_backup_really_has_it(site:
     lose_everything(site)
 
     with shared_server(site) as new:
-        new.run(start_command(new.run("docker backup restore --yes reader")))
+        new.run("docker backup restore --yes --start reader")
         assert read(new, "reader", "/photos/a", "/music/a", "/shelf/renamed/a") == ["1", "2", "3"]
 
 
@@ -180,46 +169,49 @@ def test_a_project_is_started_after_the_one_whose_network_it_uses(site: Path) ->
     lose_everything(site)
 
     with shared_server(site) as new:
-        new.run("\n".join(start_commands(new.run(RESTORE))))
+        new.run(f"{RESTORE} --start")
         assert sorted(new.run("docker ps --format '{{.Names}}'").split()) == ["client-app-1", "vpn-app-1"]
 
 
-def test_a_project_whose_restored_data_was_moved_away_gets_no_start_command(site: Path) -> None:
+def test_a_project_whose_restored_data_was_moved_away_is_not_started(site: Path) -> None:
     with shared_server(site) as old:
         old.run("restic init; mkdir data; echo row > data/a")
         old.deploy("shop", {"app": service(volumes=["../data:/data"])})
-        old.write("shop/notes", "The folder has more than the Compose file, so it is not restored twice.")
         old.night()
     lose_everything(site)
 
     with shared_server(site) as new:
         new.run(f"{RESTORE}; mv data aside")
-        output = new.run(RESTORE, 1)
-        assert "data was restored, but is gone now" in output and not start_commands(output)
-        assert start_commands(new.run(f"mv aside data; {RESTORE}"))
+        assert "data was restored, but is gone now" in new.run(f"{RESTORE} --start", 1) and not new.run("docker ps -q")
+        new.run(f"mv aside data; {RESTORE} --start")
+        assert read(new, "shop", "/data/a") == ["row"]
 
 
-def test_a_second_compose_file_that_was_deployed_by_itself_is_named(site: Path) -> None:
-    with shared_server(site) as server:
-        for name in ("one", "two"):
-            server.write(f"apps/{name}.yaml", {"services": {name: service()}})
-        server.run("restic init; cd apps; docker compose -f one.yaml up -d; docker compose -f two.yaml up -d")
-        assert ".yaml names (it was deployed by a command of its own)" in server.night()
-
-
-def test_an_override_that_was_dropped_is_not_in_the_start_command(site: Path) -> None:
+def test_two_compose_files_that_were_deployed_by_themselves_come_back(site: Path) -> None:
     with shared_server(site) as old:
-        old.write(
-            "shop/compose.yaml", {"services": {"app": service(pull_policy="never"), "db": service(pull_policy="never")}}
-        )
-        old.write("shop/debug.yaml", {"services": {"app": {"environment": ["AUTH=none"]}}})
-        old.run("restic init; cd shop; docker compose -f compose.yaml -f debug.yaml up -d")
-        created_s = max(row["Created"] for row in old.engine.json("/containers/json"))
-        old.engine.wait_for(lambda: time.time() >= created_s + 1)  # Lists have the age of a container in seconds.
-        old.run("cd shop; docker upgrade -f compose.yaml")
+        for name in ("one", "two"):
+            old.write(f"{name}.env", f"NAME={name}")
+            old.write(f"apps/{name}.yaml", {"services": {name: service(env_file=f"../{name}.env")}})
+        old.run("restic init; cd apps; docker compose -f one.yaml up -d; docker compose -f two.yaml up -d")
         old.night()
     lose_everything(site)
 
     with shared_server(site) as new:
-        (command,) = start_commands(new.run(RESTORE))
-        assert "debug.yaml" not in command
+        new.run(f"{RESTORE} --start; cat one.env two.env")
+        assert [new.run(f"docker exec apps-{n}-1 sh -c 'echo $NAME'") for n in ("one", "two")] == ["one\n", "two\n"]
+
+
+def test_hard_links_in_a_library_stay_although_another_project_writes_a_part(site: Path) -> None:
+    labels = {"ishmael.snapshot": "-/media"}
+    with shared_server(site) as old:
+        old.run(
+            "restic init; mkdir -p data/{media,downloads}; echo film > data/media/a; ln data/media/a data/downloads/"
+        )
+        old.deploy("sorter", {"app": service(volumes=["../data:/media"], labels=labels)})
+        old.deploy("player", {"app": service(volumes=["../data/media:/media"], labels=labels)})
+        old.night()
+    lose_everything(site)
+
+    with shared_server(site) as new:
+        new.run(RESTORE)
+        assert (site / "data/media/a").samefile(site / "data/downloads/a")

@@ -1,4 +1,4 @@
-"""A backup follows the containers, and a restore proves that its start command uses the restored data."""
+"""A backup follows the containers, and a restore gives them their data, whatever the Compose files say."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.backup.server import PASSWORD, RESTORE, Server, running_server, service, start_command
+from tests.support.backup.server import PASSWORD, RESTORE, START, Server, running_server, service
 from tests.support.engine import COMMAND_S
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -26,7 +26,7 @@ def write(server: Server, path: str, **services: object) -> None:
     (server.folder / path).write_text(json.dumps({"services": services}))
 
 
-def test_the_start_command_has_the_options_with_which_the_project_was_started(server: Server, tmp_path: Path) -> None:
+def test_a_project_comes_back_with_the_options_with_which_it_was_started(server: Server, tmp_path: Path) -> None:
     write(server, "shop/compose.yaml", app=service(volumes=["./wrong:/data"]), tool=service(profiles=["tools"]))
     write(server, "production.yaml", app={"volumes": ["${DISK}/data:/data"]})
     up = "docker compose -f compose.yaml -f ../production.yaml --env-file ../site.env --profile tools up -d"
@@ -35,22 +35,17 @@ def test_the_start_command_has_the_options_with_which_the_project_was_started(se
         echo DISK=$PWD/DATA > site.env; cd SHOP; {up}; cd ../shop; docker backup
         docker compose -p shop down; cd ..; rm -r shop SHOP big DATA site.env production.yaml
     """)
-    server.run(start_command(server.run(RESTORE)))
+    server.run(START)
     assert server.run(f"{READ}; stat -c %u:%a big; docker ps -q | wc -l").split() == ["row", "33:750", "2"]
 
 
-@pytest.mark.parametrize(("source", "variable", "cause"), [("~", "HOME", "`HOME="), ("${DISK:-.}", "DISK", "`.env`")])
-def test_a_restore_fails_if_the_project_would_start_on_another_folder(
-    server: Server, tmp_path: Path, source: str, variable: str, cause: str
-) -> None:
+@pytest.mark.parametrize(("source", "variable"), [("~", "HOME"), ("${DISK:-.}", "DISK")])
+def test_a_restore_needs_no_variable_of_the_shell(server: Server, tmp_path: Path, source: str, variable: str) -> None:
     write(server, "shop/compose.yaml", app=service(volumes=[f"{source}/data:/data"]))
     server.run(f"""
         mkdir -p anna/data; echo row > anna/data/rows; cd shop; {variable}={tmp_path}/anna docker compose up -d
-        docker backup; docker compose down; cd ..; rm -r shop anna
+        docker backup; docker compose down; cd ..; rm -r shop anna; {START}
     """)
-    output = server.run(RESTORE, 1)
-    assert f"at /data, but its data is in {tmp_path}/anna/data" in output and cause in output
-    server.run(f"export {variable}={tmp_path}/anna; {start_command(output)}")
     assert server.run(READ) == "row\n"
 
 
@@ -59,24 +54,22 @@ def test_a_project_whose_files_are_elsewhere_is_saved_by_its_name(server: Server
     server.run("cd shop; docker compose up -d; cd ..; echo row > data/rows; mv shop elsewhere")
     assert "the Compose files (they are not on this host)" in server.run("docker backup -p shop")
     server.run("docker compose -p shop down --rmi all; docker undo --forget --all; rm -r data")
-    assert "has no Compose files" in server.run(RESTORE)
-    server.run("cd elsewhere; docker compose -p shop up -d --pull never")
+    server.run(START)
     assert server.run(READ) == "row\n"
 
 
-def test_a_comment_is_no_gap_and_a_missing_variable_gets_advice(server: Server) -> None:
+def test_a_comment_is_no_gap_and_a_missing_variable_is_one(server: Server) -> None:
     write(server, "shop/compose.yaml", app=service(environment={"KEY": "${KEY:?}"}))
     server.run("cd shop; printf '\\n# extends:\\n#   file: gpu.yaml\\n' >> compose.yaml; KEY=1 docker compose up -d")
-    assert "use `docker backup --all`" in server.run("docker backup -p shop", 1)
-    assert "not saved" not in server.run("KEY=1 docker backup -p shop")
-    assert "1 of 1 projects" in server.run("docker backup --all")
+    assert "only the Compose files name" in server.run("docker backup -p shop")
+    assert "not saved" not in server.run("echo KEY=1 > shop/.env; docker backup -p shop")
 
 
 def test_compose_does_not_get_the_secrets_of_the_repository(server: Server, tmp_path: Path) -> None:
     server.deploy("shop", {"app": service()})
-    mounts = ["./leak-${RESTIC_PASSWORD:-none}-${AWS_SECRET_ACCESS_KEY:-none}:/leak"]
+    mounts = ["../leak-${RESTIC_PASSWORD:-none}-${AWS_SECRET_ACCESS_KEY:-none}:/leak"]
     write(server, "shop/compose.yaml", app=service(), job=service(volumes=mounts))
-    output = server.run("cd shop; AWS_SECRET_ACCESS_KEY=hush docker backup")
+    output = server.run("cd shop; mkdir -p ../leak-none-none; AWS_SECRET_ACCESS_KEY=hush docker backup")
     assert "leak-none-none" in output and PASSWORD not in output
 
 
@@ -129,6 +122,5 @@ def test_a_repository_in_the_folder_of_the_project_does_not_prevent_its_restore(
     server.run("restic init; mkdir shop/conf; echo row > shop/conf/rows; echo A=1 > env; ln -s ../env shop/.env")
     server.deploy("shop", {"app": service(volumes=["./conf:/data:ro"])})
     server.run("cd shop; docker backup; docker compose down; rm -r conf compose.yaml .env")
-    assert "no longer leads to" in server.run(f"{RESTORE} --to deeper/shop", 1)
-    server.run(start_command(server.run(RESTORE)))
+    server.run(START)
     assert server.run(READ) == "row\n"

@@ -8,7 +8,7 @@ import pytest
 
 from tests.crash.bank import POSTGRES
 from tests.crash.stack import PACKAGES, image_archive
-from tests.support.backup.server import RESTORE, running_server, service, start_command
+from tests.support.backup.server import START, UP, running_server, service
 from tests.support.trees import describe_tree
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -73,7 +73,10 @@ def test_a_project_with_postgresql_comes_back_on_an_empty_engine(tmp_path: Path,
     shutil.rmtree(tmp_path / "secrets")
 
     with running_server(tmp_path, is_current=is_current) as new, new.backing_up_to_neighbour():
-        new.run(f"{start_command(new.run(RESTORE))} --wait")
+        new.run(START)
+        ids = new.run("docker ps -qf name=db")
+        new.run(f"cd shop; {UP} --wait")
+        assert new.run("docker ps -qf name=db") == ids
         count, newest = map(int, new.run(COUNT).split("|"))
         assert count == newest >= committed
         files = "cat /built /app.conf /state /cache/file /thumbs/file; echo $PGPASSWORD $KEY"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.sampling import sample_size
-from tests.support.backup.server import PASSWORD, RESTORE, Server, running_server, service
+from tests.support.backup.server import FORGET, PASSWORD, RESTORE, Server, running_server, service
 from tests.support.engine import COMMAND_S
 from tests.support.plugins.servers import Stub, socket_beside
 
@@ -18,7 +18,6 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 PORT = 4321
 ROWS = {"app": service("echo row >> /data/rows", volumes=["./data:/data"])}
 MEDIA = {"app": service(volumes=["./data:/data", "../disk/media:/media"], labels={"ishmael.snapshot": "-/media"})}
-FORGET = "restic forget --tag docker-backup --group-by host,tags --keep-daily 7 --keep-monthly 12 --prune"
 
 
 def count_backups(server: Server, project: str) -> int:
@@ -96,12 +95,7 @@ def test_each_snapshot_that_forget_keeps_after_nights_with_failures_restores(tmp
     with running_server(tmp_path) as server:
         server.run("restic init; mkdir -p disk/media; echo photo > disk/media/photo")
         server.deploy("shop", MEDIA)
-        restic = server.programs / "restic"
-        dated = 'case "$*" in *--no-scan*) set -- "$2" --time "$NIGHT" "$1" "${@:3}";; esac'
-        script = f'#!/bin/bash\n{dated}\nexec {restic.readlink()} "$@"\n'
-        restic.unlink()
-        restic.write_text(script)
-        restic.chmod(0o755)
+        server.take_dates_from_variable()
         for night in range(sample_size(3, long=30)):
             day = f"{date(2026, 1, 20) + timedelta(night)}"
             if night % 5 != 1:
@@ -110,11 +104,11 @@ def test_each_snapshot_that_forget_keeps_after_nights_with_failures_restores(tmp
                 failing = f"cd shop; install -m0 /dev/null secret; NIGHT='{day} 04:00:00' {unable}"
                 assert "restic cannot read" in server.run(failing, 1) and "cannot read" in server.conditions()["shop"]
                 server.run("rm shop/secret")
-        server.run(f"{FORGET}; docker compose -p shop down")
+        server.run(FORGET)
         kept = json.loads(server.run("restic snapshots --json"))
         assert len(kept) > 1
         for snapshot in kept:
-            server.run(f"rm -r shop disk; {RESTORE} --backup {snapshot['id']}")
+            server.run(f"docker compose -p shop down; rm -r shop disk; {RESTORE} --backup {snapshot['id']}")
             assert server.run("cat shop/data/rows disk/media/photo").split() == [snapshot["time"][:10], "photo"]
 
 
@@ -127,7 +121,7 @@ def test_a_snapshot_that_restic_has_stored_without_its_files_is_forgotten(tmp_pa
         server.engine.wait_for(gate.read_text, COMMAND_S)
         server.run(f"docker snapshot rm @{server.engine.json('/snapshots')[0]['Name']}")
         gate.unlink()
-        assert "The backup has failed" in server.finish(backup, 1) and count_backups(server, "shop") == 0
+        assert "The backup of shop has failed" in server.finish(backup, 1) and count_backups(server, "shop") == 0
 
 
 def test_the_last_snapshot_is_the_base_of_the_next_unless_space_is_short(tmp_path: Path) -> None:
@@ -145,13 +139,14 @@ def test_the_last_snapshot_is_the_base_of_the_next_unless_space_is_short(tmp_pat
             server.run(f"umount {snapshots}")
 
 
-def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
+def test_a_backup_fails_without_the_disk_of_its_media_but_saves_the_rest(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init; mkdir -p disk/media")
         server.deploy("shop", MEDIA)
         assert "disk/media of shop-app-1 is gone" in server.run("mv disk away; cd shop; docker backup", 1)
         assert "is not the one on which it has started" in server.run("mkdir -p disk/media; cd shop; docker backup", 1)
         assert "is not the one" in server.conditions()["shop"]
+        assert server.run(f"restic ls latest | grep -c ^{tmp_path}/shop/data") == "1\n"
         server.run("cd shop; docker restart shop-app-1; docker backup")
         for value in ("/media", "../disk/media"):
             assert "disk/media (--exclude)" in server.run(f"rm -rf disk; cd shop; docker backup --exclude {value}")
@@ -159,41 +154,6 @@ def test_a_backup_fails_without_the_disk_of_its_media(tmp_path: Path) -> None:
         assert "out of the snapshot" in server.run("cd shop; docker backup --exclude /media --exclude data/log", 1)
         assert "no container belongs" in server.run("cd shop; docker compose down; docker backup", 1)
         server.run("docker backup reset shop")
-        assert server.conditions() == {}
-
-
-@pytest.mark.parametrize("disk", ["disk", "disk/media/films", "shop/data", "shop/manuals"])
-def test_a_backup_fails_if_a_disk_of_the_last_one_was_missing_at_the_start(tmp_path: Path, disk: str) -> None:
-    with running_server(tmp_path) as server:
-        server.run(f"restic init; mkdir -p disk/media {disk} contents; echo film > contents/film")
-        mount = f"mount --bind contents {disk}"
-        try:
-            server.run(f"{mount}; mkdir -p disk/media")
-            server.deploy("shop", MEDIA)
-            server.run("cd shop; docker backup; docker backup --exclude /media")
-            server.run(f"cd shop; docker compose stop; umount ../{disk}; docker compose start")
-            assert f"a disk at {tmp_path}/{disk}, which is not mounted" in server.run("cd shop; docker backup", 1)
-            assert "not mounted" in server.conditions()["shop"] and count_backups(server, "shop") == 2
-            server.run(mount)
-            if disk != "shop/manuals":  # The container still writes below the disk.
-                assert "is not the one on which it has started" in server.run("cd shop; docker backup", 1)
-            server.run("cd shop; docker compose restart; docker backup")
-            server.run(f"cd shop; docker compose stop; umount ../{disk}; docker backup reset shop; docker backup")
-        finally:
-            server.run(f"umount {disk} || true")
-
-
-@pytest.mark.parametrize("files", [[], ["./settings:/etc/passwd:ro"]], ids=["started", "start failed"])
-def test_a_backup_fails_after_a_start_on_an_empty_folder_in_place_of_the_data(tmp_path: Path, files: list[str]) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init; mkdir shop; touch shop/settings")
-        server.deploy("shop", {"app": service("echo row >> /data/rows", volumes=["./data:/data", *files])})
-        server.run("docker backup --all; docker stop shop-app-1; mv shop moved; docker start shop-app-1 || true")
-        refusal = server.run("docker backup --all", 1)
-        assert f"{tmp_path}/shop/data of shop-app-1 was missing at a start" in refusal
-        assert refusal.index("If the project was moved") < refusal.index("docker restart")
-        assert count_backups(server, "shop") == 1
-        server.run("rm -r shop; mv moved shop; docker restart shop-app-1; docker backup --all")
         assert server.conditions() == {}
 
 
@@ -211,87 +171,6 @@ def test_a_project_whose_restart_policy_waits_for_its_folder_is_not_saved_as_com
         assert "is gone" in server.run("cd shop; docker backup", 1)
         assert "is gone" in server.run("cd shop; docker upgrade --dry-run", 1)
         server.run("cd shop; mv ../away data; docker restart shop-app-1; docker backup")
-
-
-def test_new_containers_on_an_empty_folder_are_not_backed_up_until_the_former_folder_is_back(tmp_path: Path) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init")
-        server.deploy("shop", ROWS)
-        server.run("cd shop; echo order > data/orders; docker backup; docker compose down; mv data ../away")
-        server.run("cd shop; docker compose up -d")
-        assert f"{tmp_path}/shop/data was missing when a container" in server.run("docker backup --all", 1)
-        assert count_backups(server, "shop") == 1
-        server.run("cd shop; docker compose stop; mv data ../new; mv ../away data; docker compose start; docker backup")
-        assert server.run(f"restic dump --tag project=shop latest {tmp_path}/shop/data/orders") == "order\n"
-        assert server.conditions() == {}
-
-
-@pytest.mark.parametrize(
-    "creation",
-    [
-        "docker compose up -d; docker compose down; docker compose up -d",
-        "docker compose create; docker cp shop-app-1:/data ../copy; docker compose start",
-        "docker run --rm -v $PWD/data/part:/part $IMAGE true; docker compose up -d",
-    ],
-    ids=["two starts", "docker cp", "a bind below it"],
-)
-def test_only_a_reset_accepts_a_new_folder_in_place_of_one_that_had_files(tmp_path: Path, creation: str) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init")
-        server.deploy("shop", {"app": service(volumes=["./data:/data"], labels={"ishmael.snapshot": "-/data"})})
-        image = server.engine.json("/containers/shop-app-1/json")["Image"]
-        server.run("cd shop; echo order > data/orders; docker backup; docker compose down; rm -r data")
-        server.run(f"cd shop; IMAGE={image}; {creation}; docker backup --exclude /data")
-        server.engine.restart()
-        assert "run `docker backup reset shop`" in server.run("cd shop; docker backup --dry-run", 1)
-        assert "run `docker backup reset shop`" in server.run("cd shop; docker backup", 1)
-        server.run("cd shop; docker backup reset shop; docker backup")
-
-
-@pytest.mark.parametrize(
-    ("script", "mistake", "repair", "problem"),
-    [
-        ("true", "mkdir data", "rmdir data; mv ../away data", "shop/data is another, empty folder"),
-        ("true", "ln -s ../typo data", "ln -sfn ../away data", "typo is gone"),
-        (
-            "touch /data/new",
-            "sed -i s,./data:,../typo:, compose.yaml",
-            "sed -i s,typo,away, compose.yaml",
-            "typo was missing",
-        ),
-    ],
-    ids=["made by hand", "dangling link", "other source"],
-)
-def test_a_backup_fails_while_a_service_lacks_the_folder_that_was_moved(
-    tmp_path: Path, script: str, mistake: str, repair: str, problem: str
-) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init")
-        server.deploy("shop", {"app": service(script, volumes=["./data:/data"])})
-        server.run("cd shop; echo order > data/orders; docker backup; docker compose down; mv data ../away")
-        server.run(f"cd shop; {mistake}; docker compose up -d || true")
-        assert f"{tmp_path}/{problem}" in server.run("cd shop; docker backup", 1)
-        server.run(f"cd shop; docker compose down; {repair}; docker compose up -d; docker backup")
-        assert server.run("docker exec shop-app-1 cat /data/orders") == "order\n"
-
-
-def test_a_copied_folder_and_a_folder_that_was_empty_do_not_fail_a_backup(tmp_path: Path) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init")
-        server.deploy("shop", {"app": service(volumes=["./data:/data", "./cache:/cache"])})
-        server.run("cd shop; echo order > data/orders; docker backup; docker compose down")
-        server.run("cd shop; mv data ../away; cp -a ../away data; rmdir cache; docker compose up -d; docker backup")
-
-
-@pytest.mark.parametrize("removal", ["docker stop shop-app-1; docker rm shop-app-1", "docker rm -f shop-app-1"])
-def test_an_undo_does_not_accept_a_folder_that_was_created_again(tmp_path: Path, removal: str) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init")
-        server.deploy("shop", {"app": service(volumes=["./data:/data"])})
-        server.run("docker stop shop-app-1; mv shop/data away; docker start shop-app-1")
-        server.run(f"{removal}; docker undo shop-app-1")
-        assert "was missing at a start" in server.run("cd shop; docker backup", 1)
-        server.run("cd shop; rmdir data; mv ../away data; docker restart shop-app-1; docker backup")
 
 
 def test_what_only_a_rollback_could_not_restore_does_not_fail_a_backup(tmp_path: Path) -> None:
@@ -328,4 +207,4 @@ def test_the_snapshot_waits_for_an_upgrade_and_no_upgrade_waits_for_the_upload(t
         server.run("cd shop; sed -i s/1000/1001/ compose.yaml; docker upgrade; docker rollback shop")
         gate.unlink()
         server.finish(backup)
-        assert "shop-app-1 ran busybox" in server.run("cd shop; docker backup")
+        assert "is complete" in server.run("cd shop; docker backup")

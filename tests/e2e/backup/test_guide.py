@@ -1,4 +1,4 @@
-"""The guide "Back up Compose projects", with the command of its unit in deploy/."""
+"""The guide "Back up projects and containers", with the command of its unit in deploy/."""
 
 import os
 import shutil

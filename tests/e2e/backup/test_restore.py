@@ -2,14 +2,13 @@
 
 import json
 import os
-import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.backup.server import RESTORE, Server, running_server, service, start_command
+from tests.support.backup.server import RESTORE, START, UP, Server, running_server, service
 from tests.support.engine import COMMAND_S
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
@@ -34,25 +33,22 @@ def server(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-def start(server: Server, output: str) -> list[str]:
-    server.run(start_command(output))
+def restore(server: Server, options: str = "") -> list[str]:
+    server.run(f"{START} {options}")
     return server.run(READ).split()
 
 
 def test_each_refusal_has_a_remedy_that_works(server: Server, tmp_path: Path) -> None:
     server.run("echo survived > shop/media/photo")
-    server.engine.request(
-        "POST", "/images/load?quiet=1", image_of(busybox_layer(), Cmd=["other"]).docker_archive("busybox:latest")
-    )
     refusal = server.run(RESTORE, 1)
-    commands = ("docker compose -p shop down", "docker rmi --force busybox", "docker volume rm shop_db")
+    commands = ("docker compose -p shop down", "docker volume rm shop_db")
     for advice in (*commands, f"--folder {tmp_path}/shop/media=", f"--folder {tmp_path}/shop/data="):
         assert f"`{advice}`" in refusal
     server.run("; ".join((*commands, "mv shop/data away")))
-    assert start(server, server.run(f"{RESTORE} --folder shop/media=")) == ["1", "2", "survived"]
+    assert restore(server, "--folder shop/media=") == ["1", "2", "survived"]
 
     server.run("docker exec shop-app-1 sh -c 'echo newer > /db/rows'; docker compose -p shop down; mv shop lost")
-    assert start(server, server.run(f"{RESTORE} --folder shop_db=")) == ["1", "newer", "3"]
+    assert restore(server, "--folder shop_db=") == ["1", "newer", "3"]
 
 
 def test_a_restore_asks_once(server: Server, tmp_path: Path) -> None:
@@ -82,7 +78,7 @@ def test_kept_folders_parents_and_links_do_not_change(tmp_path: Path) -> None:
         assert output.count("kept as it is (it has files, and the project only reads it)") == 2
         after = describe_tree(tmp_path / "disk", times=False)
         assert {name: after[name] for name in after if "index/db" not in name} == before
-        server.run(start_command(output))
+        server.run(f"cd shop; {UP}")
         assert server.run("docker exec shop-app-1 cat /db/rows /films/two /key; readlink pool").split() == [
             "old",
             "new",
@@ -96,7 +92,7 @@ def test_what_a_project_mounts_from_its_kept_folder_is_restored(tmp_path: Path) 
         server.run("restic init; mkdir -p shop/site; echo page > shop/site/index; echo listen > shop/settings")
         server.deploy("shop", {"app": service(volumes=["./site:/site:ro", "./settings:/settings:ro"])})
         server.run("cd shop; docker backup; docker compose down; rm -r *; touch .bashrc")
-        server.run(start_command(server.run(f"{RESTORE} --folder {tmp_path}/shop=")))
+        server.run(f"{START} --folder {tmp_path}/shop=")
         assert server.run("docker exec shop-app-1 cat /site/index /settings").split() == ["page", "listen"]
 
 
@@ -107,11 +103,11 @@ def test_a_job_whose_container_was_removed_gets_its_image_back_or_is_named(tmp_p
         app = service(depends_on={"job": {"condition": "service_completed_successfully"}})
         server.deploy("shop", {"app": app, "job": {"image": "job", "command": ["true"]}})
         server.run("cd shop; docker rm shop-job-1; docker backup; docker rmi job")
-        assert "job had neither a container nor its image job" in server.run("cd shop; docker backup")
+        assert "the image job (missing" in server.run("cd shop; docker backup")
 
         server.run("cd shop; docker compose down; cd ..; mv shop lost")
         first = json.loads(server.run("restic snapshots --json"))[0]["short_id"]
-        server.run(start_command(server.run(f"{RESTORE} --backup {first}")))
+        server.run(f"{RESTORE} --backup {first}; cd shop; {UP}")
         assert server.run("docker wait shop-job-1").strip() == "0"
 
 
@@ -125,20 +121,18 @@ def test_a_network_whose_subnet_is_taken_gets_another_if_it_can(tmp_path: Path, 
         if settings:
             assert "whose addresses are fixed. Remove that network" in server.run(RESTORE, 1)
             server.run("docker network rm other")
-        output = server.run(RESTORE)
-        assert ("proxy, so it gets a new one" in output) != bool(settings)
-        server.run(start_command(output))
+        assert ("proxy, so it gets a new one" in server.run(START)) != bool(settings)
 
 
-def test_the_advice_for_an_image_name_that_others_use_gives_it_back(server: Server) -> None:
+def test_a_container_gets_its_image_although_the_name_means_another(server: Server) -> None:
     server.run("docker compose -p shop down -v; mv shop lost")
-    newer = image_of(busybox_layer(), Cmd=["newer"]).docker_archive("busybox:latest")
-    server.engine.request("POST", "/images/load?quiet=1", newer)
-    newer_id = server.run("docker create --name neighbour busybox >/dev/null; docker inspect -f '{{.Id}}' busybox")
-    free, give_back = re.findall("`(.*?)`", server.run(RESTORE, 1).partition("The name busybox")[2])
-    assert start(server, server.run(f"{free}; {RESTORE}")) == ["1", "2", "3"]
-    server.run(give_back)
-    assert server.run("docker inspect -f '{{.Id}}' busybox") == newer_id
+    inspect = "docker inspect -f '{{.Id}}' busybox"
+    former_id = server.run(inspect)
+    server.engine.request(
+        "POST", "/images/load?quiet=1", image_of(busybox_layer(), Cmd=["new"]).docker_archive("busybox:latest")
+    )
+    assert "The name busybox means another image here" in server.run(START)
+    assert server.run("docker inspect -f '{{.Image}}' shop-app-1") == former_id != server.run(inspect)
 
 
 def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Path) -> None:
@@ -149,24 +143,11 @@ def test_what_a_service_without_a_container_needs_is_saved_or_named(tmp_path: Pa
         server.run("restic init; mkdir -p certificates shop/own; echo hush > key")
         server.deploy("shop", {"app": app, "job": job, "tool": tool}, secrets={"key": {"file": f"{tmp_path}/key"}})
         report = server.run("cd shop; docker rm shop-job-1; docker backup")
-        assert f"Also not saved: {tmp_path}/certificates (of tool, whose profile is not active).\n" in report
+        assert f"Also not saved: {tmp_path}/certificates (of tool, which has no container).\n" in report
 
         server.run("cd shop; docker compose down -v; cd ..; mv shop lost; rm key")
-        output = server.run(RESTORE)
-        assert "not started yet" in server.run("cd shop; docker backup", 1)
-        server.run(start_command(output))
+        server.run(f"{RESTORE}; cd shop; {UP}")
         assert server.run("docker logs shop-job-1") == "hush\n"
-
-
-def test_the_placeholder_of_an_inactive_profile_does_not_prevent_a_backup(tmp_path: Path) -> None:
-    with running_server(tmp_path) as server:
-        server.run("restic init")
-        server.deploy("shop", {"app": service(), "tool": service(volumes=["/cache"], profiles=["tools"])})
-        with_tools = "docker compose --profile tools"
-        server.run(f"cd shop; {with_tools} up -d; docker backup; {with_tools} down -v")
-        server.run(start_command(server.run(f"mv shop lost; {RESTORE}")))
-        server.run("cd shop; docker backup")
-        server.run("mv shop elsewhere; docker backup -p shop")  # Without the files, the profiles are not known.
 
 
 def test_a_removed_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Path) -> None:
@@ -182,15 +163,15 @@ def test_a_removed_job_does_not_get_the_image_that_was_rolled_back(tmp_path: Pat
         server.run("restic init; cd shop; docker upgrade", 3)
         release("false")  # The rollback has put the tag back. A pull would move it again.
         report = server.run("cd shop; docker rm shop-job-1; docker backup")
-        assert "Whole images: busybox.\n" in report and "its image job was rolled back" in report
+        assert "Whole images: busybox.\n" in report and "the image job (missing, or rolled back)" in report
 
 
 def test_an_older_backup_goes_to_another_folder(server: Server) -> None:
     server.run("cd shop; echo newer > data/rows; docker backup; docker compose down -v")
     older = json.loads(server.run("restic snapshots --json"))[0]["short_id"]
-    assert start(server, server.run(f"{RESTORE} --backup {older} --to other")) == ["1", "2", "3"]
+    assert restore(server, f"--backup {older} --to other") == ["1", "2", "3"]
     assert "add `-p shop`" in server.run("cd other; docker backup", 1)
-    server.run("cd other; docker backup -p shop")
+    assert "/other, " in server.run("docker backup -p shop").partition("Copied while in use")[2]
     assert server.conditions() == {}
 
 
@@ -210,7 +191,7 @@ def test_the_data_comes_back_without_the_registry(tmp_path: Path, remedy: str) -
             pull = output.partition("and then `")[2].partition("`")[0]
             another = f"sed -i s,{image},busybox, shop/compose.yaml"
             server.run({"registry": pull, "copy": "docker load -i copy", "another image": another}[remedy])
-        server.run(start_command(output))
+        server.run(f"cd shop; {UP}" if remedy == "another image" else START)
         assert server.run("docker exec shop-app-1 cat /data/rows /anonymous/rows").split() == ["1", "2"]
 
 
@@ -227,17 +208,18 @@ def test_empty_disks_may_be_mounted_inside_a_folder_of_media(server: Server, tmp
 def test_an_interrupted_restore_keeps_the_project_from_starting_and_is_repeated(server: Server, tmp_path: Path) -> None:
     server.run("docker compose -p shop down -v; mv shop lost")
     gate = server.slow_down("--sparse")
-    restore = server.start(f"exec {RESTORE}")
+    process = server.start(f"exec {RESTORE}")
     server.engine.wait_for(gate.read_text, COMMAND_S)
-    os.killpg(restore.pid, signal.SIGKILL)
-    server.finish(restore, -signal.SIGKILL)
+    os.killpg(process.pid, signal.SIGKILL)
+    server.finish(process, -signal.SIGKILL)
     gate.unlink()
     server.engine.restart()
     assert "has not finished" in server.run("cp lost/compose.yaml shop; cd shop; docker compose up -d", 1)
 
     library = "mv shop/media half; mkdir shop/media; echo other > shop/media/photo"
     assert f"{tmp_path}/shop/media is not empty" in server.run(f"{library}; {RESTORE}", 1)
-    assert start(server, server.run(f"rm -r shop/media; mv half shop/media; {RESTORE}")) == ["1", "2", "3"]
+    server.run("rm -r shop/media; mv half shop/media")
+    assert restore(server) == ["1", "2", "3"]
 
 
 def test_a_system_file_that_the_new_host_lacks_is_named_before_the_start(tmp_path: Path) -> None:
@@ -260,12 +242,44 @@ def test_a_plain_container_with_the_label_of_the_project_does_not_prevent_its_re
         server.run(f"docker create --label com.docker.compose.project=shop busybox; {RESTORE}")
 
 
-def test_a_link_of_the_old_host_that_is_a_folder_here_is_named_as_the_cause(tmp_path: Path) -> None:
+def test_a_container_gets_its_data_although_a_link_of_the_old_host_is_a_folder_here(tmp_path: Path) -> None:
     with running_server(tmp_path) as server:
         server.run("restic init; mkdir -p disk/srv/data; ln -s disk/srv srv; echo row > srv/data/rows")
         server.deploy("shop", {"app": service(volumes=[f"{tmp_path}/srv/data:/data"])})
         server.run("cd shop; docker backup; docker compose down; cd ..; rm -r shop disk srv; mkdir srv")
-        output = server.run(RESTORE, 1)
-        assert f"{tmp_path}/srv was a link to {tmp_path}/disk/srv" in output
-        server.run(f"rmdir srv; ln -s disk/srv srv; {output.rpartition('start it with: ')[2]}")
+        assert f"the data of {tmp_path}/srv/data is in {tmp_path}/disk/srv/data" in server.run(START)
         assert server.run("docker exec shop-app-1 cat /data/rows") == "row\n"
+
+
+def test_a_restored_project_waits_for_its_start_through_a_prune_and_a_boot(tmp_path: Path) -> None:
+    app = service(restart="always", volumes=["/uploads"], configs=["inline"])
+    with running_server(tmp_path) as server:
+        server.deploy("shop", {"app": app}, configs={"inline": {"content": "settings"}})
+        server.run("restic init; docker exec shop-app-1 sh -c 'echo photo > /uploads/a'; cd shop; docker backup")
+        server.run(f"docker compose -p shop down -v; rm -r shop; {RESTORE}; docker system prune -af --volumes")
+        server.engine.restart()
+        assert server.run("docker ps -a --format '{{.State}}'") == "created\n"
+        server.run(START)
+        assert server.run("docker exec shop-app-1 cat /uploads/a /inline") == "photo\nsettings"
+        assert "The project shop exists" in server.run(RESTORE, 1)
+
+
+def test_a_start_keeps_the_order_runs_only_awaited_jobs_and_names_what_fails(tmp_path: Path) -> None:
+    def noting(name: str, script: str = "", **settings: object) -> dict:
+        return service(f"sleep 0.3; echo {name} >> /log/starts; {script}", volumes=["./log:/log"], **settings)
+
+    check = {"test": "test -e /dev/ready", "interval": "200ms", "retries": 1000}
+    services = {
+        "db": noting("db", "touch /dev/ready", healthcheck=check),
+        "job": noting("job", "exit", depends_on={"db": {"condition": "service_healthy"}}),
+        "app": noting("app", depends_on={"job": {"condition": "service_completed_successfully"}}),
+        "seed": noting("seed", "exit", profiles=["once"]),
+        "fragile": service("[ ! -e /log/broken ] || exit 3", volumes=["./log:/log"]),
+    }
+    with running_server(tmp_path) as server:
+        server.deploy("shop", services)
+        server.engine.wait_for(lambda: "app" in (tmp_path / "shop/log/starts").read_text())
+        server.run("restic init; cd shop; docker compose up seed; rm log/starts; touch log/broken; docker backup")
+        server.run("docker compose -p shop down --remove-orphans; rm -r shop")
+        assert "shop-fragile-1: it has exited with code 3" in server.run(START, 1)
+        server.engine.wait_for(lambda: (tmp_path / "shop/log/starts").read_text().split() == ["db", "job", "app"])

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.sampling import SEED, sample_size
-from tests.support.backup.server import RESTORE, Server, running_server, service, start_command
+from tests.support.backup.server import RESTORE, START, Server, running_server, service
 from tests.support.clients.cli_plugins import write_cli_plugins
 from tests.support.engine import COMMAND_S, ROOT
 from tests.support.rootless import USER, RootlessEngine
@@ -84,7 +84,7 @@ def test_a_complete_backup_restores_exactly_on_an_empty_engine(tmp_path: Path) -
 
     with running_server(tmp_path) as new:
         new.run("rm -r shop conf rows")
-        new.run(start_command(new.run(RESTORE)))
+        new.run(START)
         assert list(map(describe_tree, (*folders, volume_folder(new)))) == before
         assert new.run("docker exec shop-app-1 sh -c 'cat /rows; stat -c %u /rows'").split() == ["row", "33"]
         sparse = [path.lstat() for path in folders[0].rglob("*") if path.lstat().st_size == SPARSE_BYTES]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.backup.server import PASSWORD, service, start_command
+from tests.support.backup.server import PASSWORD, service
 from tests.support.backup.shared_server import SharedServer, shared_server
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -50,7 +50,7 @@ def test_compose_does_not_read_an_env_that_a_container_can_write(server: SharedS
     server.write("wiki/data/other.yaml", intruder(server))
     deploy(server, "./.env:/mnt")
     write_in_container(server, "/mnt", "COMPOSE_FILE=compose.yaml:data/other.yaml")
-    assert f"wiki-app-1 can write {server.folder}/wiki/.env" in check_nothing_is_added(server)
+    assert f"a container can write {server.folder}/wiki/.env" in check_nothing_is_added(server)
 
 
 def test_an_override_with_the_name_of_another_project_does_not_end_its_warning(server: SharedServer) -> None:
@@ -61,8 +61,8 @@ def test_an_override_with_the_name_of_another_project_does_not_end_its_warning(s
     server.run("mv vault/data vault/moved")
     server.night(code=1)
     assert list(server.conditions()) == ["vault"]
-    output = server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --yes wiki")
-    assert "Check the Compose files" in output and "override" not in output
+    server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --yes --start wiki")
+    assert "intruder" not in server.run("docker ps -a")
 
 
 @pytest.mark.parametrize("target", ["root/secret", "/dev/zero"])
@@ -70,6 +70,13 @@ def test_an_env_file_that_becomes_a_link_is_not_saved(server: SharedServer, targ
     server.write("wiki/config/app.env", "A=1")
     deploy(server, "./config:/mnt", env_file="config/app.env")
     server.engine.cli("exec", "wiki-app-1", "ln", "-sf", str(server.folder / target), "/mnt/app.env")
+    check_nothing_is_added(server)
+
+
+def test_compose_does_not_read_files_that_a_container_of_another_project_can_write(server: SharedServer) -> None:
+    server.deploy("wiki", {"app": service()})
+    server.deploy("editor", {"app": service(volumes=["../wiki:/stacks"])})
+    server.write("wiki/compose.yaml", intruder(server))
     check_nothing_is_added(server)
 
 
@@ -90,7 +97,7 @@ def test_an_included_file_cannot_make_compose_contact_a_server(site: Path) -> No
         write_in_container(server, "/mnt/more.yaml", {"include": [address]})
         server.run("restic init")
         server.night()
-        server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --all --yes", 1)
+        server.run("docker compose -p wiki down; rm -r wiki; docker backup restore --all --yes")
         assert select.select([listener], [], [], 0)[0] == []
 
 
@@ -118,7 +125,7 @@ def test_a_file_in_place_of_the_folder_of_another_project_fails_its_backup(serve
 
 
 @pytest.mark.parametrize("is_volume", [False, True], ids=["bind", "volume that binds a folder"])
-def test_a_file_in_place_of_the_folder_of_a_stopped_container_fails_its_backup(
+def test_a_file_in_place_of_the_folder_of_a_stopped_container_begins_a_new_group(
     server: SharedServer, is_volume: bool
 ) -> None:
     server.run("mkdir -p share/docs; echo text > share/docs/file; touch share/settings")
@@ -126,16 +133,9 @@ def test_a_file_in_place_of_the_folder_of_a_stopped_container_fails_its_backup(
     bound = {"driver_opts": {"type": "none", "o": "bind", "device": server.run("realpath share/docs").strip()}}
     mounts = ["docs:/docs" if is_volume else "../share/docs:/docs", "../share/settings:/settings"]
     server.deploy("docs", {"app": service(volumes=mounts)}, volumes={"docs": bound} if is_volume else {})
-    server.run("docker stop docs-app-1; docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; touch /mnt/docs'")
-    assert "was replaced by a file" in server.run("docker backup --all", 1)
-    server.run("rm share/docs; mv share/hidden share/docs; docker backup --all")
-
-
-def test_a_service_can_get_a_file_in_place_of_the_folder_that_its_start_has_created(server: SharedServer) -> None:
-    server.deploy("docs", {"app": service(volumes=["./settings:/settings"])})
-    server.run("cd docs; docker compose stop; rmdir settings; echo text > settings")
-    assert "was replaced by a file" in server.run("cd docs; docker backup", 1)
-    server.run("cd docs; docker compose up -d --force-recreate; docker backup")
+    server.run("docker stop docs-app-1; docker backup --all")
+    server.run("docker exec wiki-app-1 sh -c 'mv /mnt/docs /mnt/hidden; touch /mnt/docs'; docker backup --all")
+    assert "share/docs" in server.conditions()["docs"] and server.groups("docs") == [1, 1]
 
 
 def test_an_env_file_without_an_end_does_not_hold_up_the_restore_of_other_projects(server: SharedServer) -> None:
@@ -144,8 +144,7 @@ def test_an_env_file_without_an_end_does_not_hold_up_the_restore_of_other_projec
     server.run("docker exec wiki-app-1 ln -s /dev/zero /mnt/.env")
     server.night()
     server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo")
-    output = server.run("docker backup restore --all --yes", 1)
-    assert "zoo && docker compose" in output and "wiki are restored, but do not start it yet" in output
+    assert server.run("docker backup restore --all --yes --start").count("is restored, and runs") == 2
 
 
 def test_a_restore_writes_to_no_device_that_a_container_puts_in_place_of_a_file(server: SharedServer) -> None:
@@ -167,8 +166,7 @@ def test_a_zero_byte_in_a_compose_file_does_not_end_the_restore_of_other_project
     write_in_container(server, "/mnt/compose.yaml", {"services": {"app": service(volumes=[mount])}})
     server.night()
     server.run("docker rm -f wiki-app-1 zoo-app-1; rm -r wiki zoo")
-    output = server.run("docker backup restore --all --yes", 1)
-    assert "zoo && docker compose" in output and "wiki are restored, but do not start it yet" in output
+    assert server.run("docker backup restore --all --yes --start").count("is restored, and runs") == 2
 
 
 def test_a_very_long_path_in_a_shared_folder_does_not_stop_the_restore_of_another_project(server: SharedServer) -> None:
@@ -181,7 +179,7 @@ def test_a_very_long_path_in_a_shared_folder_does_not_stop_the_restore_of_anothe
     server.night()
     output = server.run("docker compose -p docs down -v; rm -r docs share; docker backup restore --yes docs", 1)
     assert "share lacks the files whose paths are too long" in output
-    server.run(start_command(output))
+    server.run("docker backup restore --yes --start docs")
     assert server.run("docker exec docs-app-1 cat /share/film /db/rows") == "film\n"
     assert server.run(f"restic dump latest --tag project=docs {server.folder}/share/{path}") == "deep\n"
 
@@ -190,13 +188,13 @@ def test_a_project_whose_backup_has_failed_comes_after_those_that_were_saved_lat
     """If its backup never ends, the others are still saved each night."""
     server.deploy("downloads", {"app": service(volumes=["./data:/data"])})
     server.deploy("wiki", {"app": service()})
-    server.run("mv downloads/data downloads/away")
-    server.night(code=1)
-    output = server.night(code=1)
+    server.run("cd downloads; RESTIC_PASSWORD=wrong docker backup", 1)
+    server.run("cd wiki; docker backup")
+    output = server.night()
     assert output.index("Project wiki") < output.index("Project downloads")
 
 
-def test_a_restore_gives_no_start_command_that_would_follow_a_containers_link(server: SharedServer) -> None:
+def test_the_first_start_after_a_restore_follows_no_link_of_a_container(server: SharedServer) -> None:
     job = service(volumes=["./data/cache:/cache"])
     server.deploy("wiki", {"app": service(volumes=["./data:/data"]), "job": job})
     server.deploy("www", {"app": service(volumes=["../wiki/data/public:/www:ro"])})
@@ -204,19 +202,17 @@ def test_a_restore_gives_no_start_command_that_would_follow_a_containers_link(se
     script = "cd /data; rm -r *; touch rows; ln -s $PWD/root cache; ln -s $PWD/root public"
     server.run(f'docker exec wiki-app-1 sh -c "{script}"')
     server.night(code=1)
-    output = server.run("docker rm -f wiki-app-1 www-app-1; rm -r wiki www; docker backup restore --all --yes", 1)
-    assert "data/cache, which a container could" in output and "data/public, which a container could" in output
-    assert "docker compose" not in output
-    output = server.run("rm wiki/data/{cache,public}; docker backup restore --all --yes")
-    assert "wiki && docker compose" in output and "www && docker compose" in output
+    server.run("docker rm -f wiki-app-1 www-app-1; rm -r wiki www; docker backup restore --all --yes --backup latest")
+    assert "data/public is now a link" in server.run("docker start www-app-1", 1)
+    server.run("rm wiki/data/public; docker start www-app-1")
 
 
-def test_a_pipe_in_place_of_the_file_of_a_stopped_project_fails_its_backup(server: SharedServer) -> None:
+def test_a_pipe_in_place_of_the_file_of_a_stopped_project_begins_a_new_group(server: SharedServer) -> None:
     server.run("echo text > share")
     server.deploy("docs", {"app": service(volumes=["../share:/docs"])})
     server.run("docker backup --all; docker stop docs-app-1; mv share hidden; mkfifo share")
-    assert "share, which is now a pipe" in server.run("docker backup --all", 1)
-    server.run("rm share; mv hidden share; docker backup --all")
+    assert f"the earlier data of {server.folder}/share" in server.run("docker backup --all")
+    assert server.groups("docs") == [1, 1]
 
 
 def test_no_image_is_restored_before_the_data_of_all_projects(server: SharedServer) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.backup.server import RESTORE, Server, running_server, service, start_command
+from tests.support.backup.server import RESTORE, START, Server, running_server, service
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 LEAVE_OUT = {"ishmael.snapshot": "-/media"}
@@ -47,7 +47,7 @@ def back_up_and_restore(server: Server, *lost: str) -> str:
     """Back the project up, delete it and the paths `lost`, restore and start it. Return the backup's output."""
     output = server.run("restic init; cd shop; docker backup")
     server.run(f"docker compose -p shop down -v; rm -r shop {' '.join(lost)}")
-    server.run(start_command(server.run(RESTORE)))
+    server.run(START)
     return output
 
 
@@ -175,7 +175,7 @@ def test_undecided_data_is_a_warning_until_it_is_copied_or_excluded(server: Serv
     assert all(path in server.conditions()["shop"] for path in (f"{tmp_path}/films", "/var/log"))
 
     edit(server, labels=LEAVE_OUT)
-    output = server.run("cd shop; docker backup --exclude /var/log --exclude cache")
+    output = server.run("cd shop; docker backup reset shop; docker backup --exclude /var/log --exclude cache")
     assert "is complete" in output and server.conditions() == {}
     assert f"covers: {tmp_path}/shop/cache/db.\nCopied while in use: {tmp_path}/films, {tmp_path}/shop.\n" in output
 
@@ -215,3 +215,33 @@ def test_a_database_with_its_log_in_the_container_is_refused_and_the_advice_keep
     server.run(f"cd shop; docker backup; docker compose down; cd ..; rm -r shop; {RESTORE}")
     with closing(sqlite3.connect(tmp_path / "shop/db/shop.db")) as database:
         assert database.execute("select count(*) from orders").fetchone() == (300,)
+
+
+TRANSACTIONS = """
+while :; do
+    exec 3>/db/shop.db-journal; echo half | dd of=/db/shop.db conv=notrunc; sleep 0.1
+    echo done | dd of=/db/shop.db conv=notrunc; exec 3>&-; rm /db/shop.db-journal; sleep 0.1
+done
+"""
+
+
+def test_a_database_in_a_single_file_is_saved_between_two_transactions(server: Server, tmp_path: Path) -> None:
+    server.run("restic init; mkdir shop; echo done > shop/shop.db")
+    server.deploy("shop", {"app": app("./shop.db:/db/shop.db", script=TRANSACTIONS)})
+    for number in range(8):
+        server.run(f"docker snapshot create --name try{number} shop/shop.db")
+        assert server.run(f"docker snapshot export shop/shop.db@try{number} | tar -xO") == "done\n"
+    server.run("cd shop; docker backup")
+    assert server.run(f"restic dump latest {tmp_path}/shop/shop.db") == "done\n"
+
+
+def test_a_transaction_that_never_ends_is_refused(server: Server) -> None:
+    server.run("restic init; mkdir shop; echo half > shop/shop.db")
+    script = "exec 3>/db/shop.db-journal; echo page >&3"
+    server.deploy("shop", {"app": app("./shop.db:/db/shop.db", script=script)})
+    server.engine.wait_for(lambda: "journal" in server.run("docker exec shop-app-1 find /db -size +0"))
+    assert "also writes /db/shop.db-journal" in server.run("cd shop; docker backup", 1)
+    container_id = server.run("docker ps -qf status=running")
+    edit(server, environment={"VERSION": "2"})
+    assert "also writes /db/shop.db-journal" in server.run("cd shop; ! docker upgrade")
+    assert server.run("docker ps -qf status=running") == container_id != ""

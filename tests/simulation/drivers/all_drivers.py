@@ -25,6 +25,7 @@ from tests.simulation.drivers.peers import SimulatedPeers, Switch
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
 from tests.simulation.drivers.storage import (
+    EmptyContainerFiles,
     SimulatedBlobs,
     SimulatedDisks,
     SimulatedFolders,
@@ -77,7 +78,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         rootfs=cast(Any, SimulatedRootFilesystems(*common)),
         build_trees=SimulatedBuildTrees(*common),
         dockerfiles=InProcessDockerfiles,
-        files=absent,
+        files=EmptyContainerFiles(),
         folders=SimulatedFolders(*common),
         volumes=SimulatedVolumes(*common),
         snapshots=SimulatedSnapshotFiles(*common),

@@ -337,7 +337,7 @@ class SimulatedHostPaths(Part):
     async def used_by_docker(self, service: str, folders: object) -> None:
         """A simulated host has no Docker."""
 
-    async def ensure(self, path: str, *, create: bool) -> bool:
+    async def ensure(self, path: str, *, create: bool) -> None:
         def ensure() -> None:
             if self.machine.folder_identities.get(path) == "":
                 if not create:
@@ -345,7 +345,6 @@ class SimulatedHostPaths(Part):
                 self.machine.folder_identities[path] = "created"
 
         await self.perform("ensure path", ensure)
-        return True
 
     async def owner(self, path: str) -> tuple[int, int]:
         return await self.perform("examine path", lambda: (1000, 1000))
@@ -355,6 +354,13 @@ class SimulatedHostPaths(Part):
 
     async def relabel(self, path: str, label: str) -> None:
         await self.perform("relabel path", lambda: None)
+
+
+class EmptyContainerFiles:
+    """A simulated container has no files of its own."""
+
+    async def stat(self, root: object, path: str) -> None:
+        raise DriverError("stat", f"{path} does not exist", kind=ErrorKind.NOT_FOUND)
 
 
 class SimulatedRegistry:

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,17 +22,15 @@ from tests.support.servers.registry import tool
 
 PASSWORD = "open-s3same"
 RESTORE = "docker backup restore --yes shop"
+START = f"{RESTORE} --start"
+FORGET = "restic forget --tag docker-backup --group-by host,tags --keep-daily 7 --prune"
+UP = "docker compose up -d --pull never --no-build"
 SFTP_SERVER = ROOT / ".tools/usr/lib/openssh/sftp-server"
 
 
 def service(script: str = "", **settings: Any) -> dict[str, Any]:
     command = ["sh", "-c", f"{script}\nexec sleep 1000".strip()]
     return {"image": "busybox", "command": command, "stop_signal": "SIGKILL", **settings}
-
-
-def start_command(output: str) -> str:
-    """Return the command that a restore has printed for starting the project."""
-    return output.rpartition("tart it with: ")[2].strip()
 
 
 class Server:
@@ -83,6 +82,20 @@ class Server:
         """Return the cause of each condition `backup`, by its project."""
         conditions = json.loads(self.engine.request("GET", "/health")[1])["Conditions"]
         return {condition["Subject"]: condition["Cause"] for condition in conditions if condition["Kind"] == "backup"}
+
+    def groups(self, project: str) -> list[int]:
+        """Return the number of backups in each of a project's groups, oldest first."""
+        snapshots = json.loads(self.run(f"restic snapshots --json --tag project={project}"))
+        return list(Counter(tuple(sorted(snapshot["tags"])) for snapshot in snapshots).values())
+
+    def take_dates_from_variable(self) -> None:
+        """Let each backup have the time that the variable NIGHT has."""
+        restic = self.programs / "restic"
+        dated = 'case "$*" in *--no-scan*) set -- "$2" --time "$NIGHT" "$1" "${@:3}";; esac'
+        script = f'#!/bin/bash\n{dated}\nexec {restic.readlink()} "$@"\n'
+        restic.unlink()
+        restic.write_text(script)
+        restic.chmod(0o755)
 
     def slow_down(self, words: str) -> Path:
         """Let each restic with these words wait at its start while the returned file exists. It then has a line."""

@@ -45,10 +45,17 @@ class SharedServer(Server):
 
 
 @contextmanager
-def shared_server(folder: Path, *, is_current: bool = False) -> Iterator[SharedServer]:
+def shared_server(folder: Path, *flags: str, is_current: bool = False) -> Iterator[SharedServer]:
     """Run an engine whose configuration is in `folder/etc/ishmael`. Other users must be able to enter `folder`."""
     config = folder / "etc/ishmael/daemon.json"
     config.parent.mkdir(parents=True, exist_ok=True)
     config.write_text("{}")
-    with running_engine(f"--config-file={config}") as engine:
+    with running_engine(f"--config-file={config}", *flags) as engine:
         yield SharedServer(engine, folder, is_current=is_current)
+
+
+def lose_everything(site: Path) -> None:
+    lost = site / "lost"
+    lost.mkdir()
+    for path in set(site.iterdir()) - {lost, site / "repository"}:
+        path.rename(lost / path.name)

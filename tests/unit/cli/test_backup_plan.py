@@ -20,9 +20,10 @@ from engine.cli.plugins.backup.plan import (
     check_choices,
     lay_out,
     plan_restore,
+    relocate,
     share_out,
 )
-from engine.cli.plugins.backup.restore_all import in_order_of_names
+from engine.cli.plugins.backup.restore_run import in_order_of_names
 from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Kind, Label, Mount, Purpose
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify
@@ -47,7 +48,7 @@ INDEX = Index(
     inventory=classify(
         ProjectFacts("shop", Purpose.BACKUP, ("app",), SOURCES, "/srv/shop", ["/srv/shop/compose.yaml"])
     ),
-    deployment=Deployment(folder="/SHOP", files=["/SHOP/compose.yaml", "/etc/shop/more.yaml"]),
+    deployment=Deployment(folder="/SHOP", files=("/SHOP/compose.yaml",)),
     volumes={name: SavedVolume(path=f"/old/{name}/_data", settings={}) for name in ("keys", "shop_db")},
 )
 
@@ -57,7 +58,7 @@ def layout_of(choices: Choices) -> Layout:
 
 
 def plan_of(found: Mapping[str, Found], choices: Choices) -> RestorePlan:
-    return plan_restore(layout_of(choices), choices, dict.fromkeys(SOURCES, Found.FREE) | dict(found))
+    return plan_restore(layout_of(choices), dict.fromkeys(SOURCES, Found.FREE) | dict(found))
 
 
 @pytest.mark.parametrize(
@@ -100,7 +101,7 @@ def test_what_lies_in_a_folder_moves_with_it() -> None:
         "/old/keys/_data": "keys",
         "/old/shop_db/_data": "shop_db",
     }
-    assert layout.deployment == Deployment(folder="/opt/shop", files=["/opt/shop/compose.yaml", "/etc/shop/more.yaml"])
+    assert relocate(layout.moves, "/SHOP/compose.yaml") == "/opt/shop/compose.yaml"
     assert (layout.links, layout_of(Choices()).links) == ({}, {"/SHOP": "/srv/shop"})
     assert layout.key != layout_of(Choices()).key
 
@@ -120,7 +121,7 @@ def shared_out(*outdated: str, **projects: Mapping[str, SourceFacts]) -> dict[st
         for name, inventory in inventories.items()
     }
     free = {source: Found.FREE for sources in projects.values() for source in sources}
-    plans = {name: plan_restore(layout, Choices(), free) for name, layout in share_out(layouts, outdated).items()}
+    plans = {name: plan_restore(layout, free) for name, layout in share_out(layouts, outdated).items()}
     return {
         name: (
             [place.saved_path for place in plan.restored],
@@ -152,6 +153,12 @@ def test_a_path_comes_from_the_innermost_place() -> None:
         "outer": (["/pool"], ["/pool/a"]),
         "deep": (["/pool/a/c"], []),
     }
+
+
+@pytest.mark.parametrize("outer", [LEFT_OUT, READ])
+def test_a_copy_inside_another_comes_from_the_outer_one(outer: SourceFacts) -> None:
+    results = shared_out(outer={"/data": outer}, inner={"/data/media": LEFT_OUT})
+    assert results == {"outer": (["/data"], []), "inner": ([], ["/data/media"])}
 
 
 def test_a_file_that_another_project_only_reads_comes_from_the_snapshot_of_its_database() -> None:

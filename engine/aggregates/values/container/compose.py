@@ -49,18 +49,22 @@ def project_of(labels: Mapping[str, str] | None) -> str:
     project = labels.get(PROJECT_LABEL, "")
     # Compose also labels the images that it builds, but not with a hash.
     is_service = CONFIG_HASH_LABEL in labels and not is_one_off(labels)
-    return project if is_service and len(project) <= _PROJECT_LENGTH_MAX and _is_project_name(project) else ""
+    return project if is_service and is_project_name(project) else ""
+
+
+def is_project_name(text: str) -> bool:
+    return len(text) <= _PROJECT_LENGTH_MAX and _has_form_of_name(text)
 
 
 @lru_cache(maxsize=256)
-def _is_project_name(text: str) -> bool:
+def _has_form_of_name(text: str) -> bool:
     """Check a name once, because each request for one container looks at all others of its project."""
     return _PROJECT_NAME.fullmatch(text) is not None
 
 
 def check_project_name(name: str) -> None:
     """Raise Rejected(INVALID) unless the text is a valid name for a Compose project."""
-    if len(name) > _PROJECT_LENGTH_MAX or not _is_project_name(name):
+    if not is_project_name(name):
         raise Rejected(Reason.INVALID, f'invalid name of a project: "{name[:_PROJECT_LENGTH_MAX]}"')
 
 

@@ -81,6 +81,7 @@ def refused(code: str, message: str) -> Rejected:
 
 NODE_LABEL = "com.docker.swarm.node.id"
 SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
+STACK_LABEL = "com.docker.stack.namespace"
 TASK_NAME_LABEL = "com.docker.swarm.task.name"
 TASK_LABEL = "com.docker.swarm.task.id"
 """The label that has the task's id on a task's container."""

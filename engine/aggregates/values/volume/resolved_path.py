@@ -39,13 +39,11 @@ class ResolvedPath(msgspec.Struct, frozen=True, omit_defaults=True):
         real_path: The path without links. Its end need not exist. Links in /proc are not followed, because their
             meaning depends on the process that reads them.
         links: The links that were followed.
-        is_folder: A container's start has mounted a folder from there. False if that is not known.
         mount_point: Where the file system that has the path is mounted; "" if that is not known.
     """
 
     real_path: str
     links: tuple[Symlink, ...] = ()
-    is_folder: bool = False
     mount_point: str = ""
 
     @property

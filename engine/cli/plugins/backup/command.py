@@ -3,88 +3,89 @@
 import os
 import signal
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from engine.cli.plugins.all_projects import local_client
 from engine.cli.plugins.backup import objects
+from engine.cli.plugins.backup.index import Deployment
 from engine.cli.plugins.backup.namespace import join_rootless_engine
-from engine.cli.plugins.backup.plan import Choices, check_choices, lay_out
-from engine.cli.plugins.backup.project_files import find_files, project_name
+from engine.cli.plugins.backup.plan import Choices
+from engine.cli.plugins.backup.project_files import recorded_deployments
 from engine.cli.plugins.backup.restic import Restic, take_variables
-from engine.cli.plugins.backup.restore import Restore, choose_backup, confirm, read_backup
-from engine.cli.plugins.backup.restore_all import HostRestore
-from engine.cli.plugins.backup.save import Job, back_up, path_of, print_plan, report_failure
-from engine.cli.plugins.backup.save_all import ALL_PROJECTS, Night, back_up_all
+from engine.cli.plugins.backup.restore_run import RestoreOptions, RestoreRun
+from engine.cli.plugins.backup.save import Options, back_up, path_of, report_failure
+from engine.cli.plugins.backup.save_all import ALL_PROJECTS, back_up_all
 from engine.cli.plugins.client import Client, CommandError
-from engine.cli.plugins.compose import PROJECT_OPTIONS, compose_options
+from engine.cli.plugins.compose import PROJECT_OPTIONS, Compose, compose_options
+from engine.cli.plugins.compose_files import files_of_run
 from engine.cli.plugins.output import print_table, print_warnings, say
-from engine.cli.plugins.plugin import Argument, Command, run_plugin
-from engine.cli.plugins.projects import absolute, duration_of, projects_in_folder
-from engine.lib.files import has_entry
+from engine.cli.plugins.plugin import FAILED, Argument, Command, run_plugin
+from engine.cli.plugins.projects import absolute, duration_of, projects_in_folder, service_containers
+from engine.lib import shell
+from engine.lib.files import has_entry, is_file
 from engine.lib.gocompat.units import human_size
 
 
 def _back_up(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     variables = take_variables(os.environ)
-    if arguments.all:
-        raise SystemExit(_back_up_all(client, arguments, variables))
-    if arguments.dry_run:
-        _join_engine(client)
-        print_plan(client, _job(client, project_name(client, arguments), arguments, 0))
-        return
-    project, every_ns = "", 0
-    with _saying_that_it_failed():
-        try:
-            every_ns = duration_of("--every", arguments.every)
-            project = project_name(client, arguments)
-            scratch_folder = _join_engine(client)
-            restic = _repository(variables)
-            job = _job(client, project, arguments, every_ns)
-        except BaseException as error:
-            with suppress(CommandError):
-                for name in [project] if project else projects_in_folder(client, arguments):
-                    report_failure(client, name, error, every_ns)
-            raise
-        back_up(client, restic, job, scratch_folder)
-
-
-def _back_up_all(client: Client, arguments: Namespace, variables: Mapping[str, str]) -> int:
-    if options := compose_options(arguments):
-        raise CommandError(f"--all finds the files of each project by itself, so it cannot take {options[0]}.")
-    every_ns = 0
-    with _saying_that_it_failed():
-        try:
-            every_ns = duration_of("--every", arguments.every)
-            client = local_client(client)
-            scratch_folder = _join_engine(client)
-            restic = None if arguments.dry_run else _repository(variables)
-            excluded = [os.path.realpath(value) if "/" in value else value for value in _excluded(client, arguments)]
-            return back_up_all(client, Night(restic, excluded, every_ns, scratch_folder))
-        except BaseException as error:
-            if not arguments.dry_run:
-                report_failure(client, ALL_PROJECTS, error, every_ns)
-            raise
-
-
-@contextmanager
-def _saying_that_it_failed() -> Iterator[None]:
+    if arguments.all and (named := compose_options(arguments)):
+        raise CommandError(f"--all finds the files of each project by itself, so it cannot take {named[0]}.")
+    project, every_ns = ALL_PROJECTS if arguments.all else "", 0
     try:
-        yield
-    except (CommandError, OSError) as error:
-        raise CommandError(f"The backup has failed: {error}") from error
+        every_ns = duration_of("--every", arguments.every)
+        project = project or _project_name(client, arguments)
+        engine, scratch_folder = _join_engine(client)
+        restic = None if arguments.dry_run else _repository(variables)
+        given = None if arguments.all else _given_files(client, project, arguments)
+        excluded, writable = _excluded(client, arguments), engine["WritableFolders"]
+        options = Options(restic, excluded, every_ns, scratch_folder, writable, arguments.all, given)
+        if arguments.all:
+            exit_code = back_up_all(client, engine, options)
+        else:
+            result = back_up(client, project, options)
+            exit_code = FAILED if result is None or result.has_failed else 0
+    except BaseException as error:
+        with suppress(CommandError):
+            for name in [project] if project else projects_in_folder(client, arguments):
+                if not arguments.dry_run:
+                    report_failure(client, name, error, every_ns)
+        if isinstance(error, CommandError | OSError):
+            raise CommandError(f"The backup has failed: {error}") from error
+        raise
+    raise SystemExit(exit_code)
+
+
+def _project_name(client: Client, arguments: Namespace) -> str:
+    """Return the name of the project that the options or the working directory stand for."""
+    if arguments.project_name:
+        return str(arguments.project_name[-1])
+    name: str = Compose(client, arguments).model()["name"]
+    deployed = projects_in_folder(client, arguments)
+    if deployed and not service_containers(client, name):
+        raise CommandError(
+            shell.message(t"The project in this folder has the name {deployed[0]}: add `-p {deployed[0]}`.")
+        )
+    return name
+
+
+def _given_files(client: Client, project: str, arguments: Namespace) -> Deployment | None:
+    """Return the files that the options name, or those of this folder if the project was moved here."""
+    is_named = arguments.file or arguments.env_file or arguments.project_directory
+    is_known = arguments.project_name or any(recorded_deployments(client, service_containers(client, project)))
+    if is_known and not is_named:
+        return None
+    folder, files = files_of_run(Compose(client, arguments), arguments)
+    given = Deployment(folder=folder, files=tuple(files), env_files=tuple(map(absolute, arguments.env_file)))
+    return given if files and all(map(is_file, files)) else None
 
 
 def _repository(variables: Mapping[str, str]) -> Restic:
     restic = Restic(variables)
     restic.check_version()
     return restic
-
-
-def _job(client: Client, project: str, arguments: Namespace, every_ns: int) -> Job:
-    return Job(project, find_files(client, project, arguments), _excluded(client, arguments), every_ns)
 
 
 def _excluded(client: Client, arguments: Namespace) -> list[str]:
@@ -97,9 +98,11 @@ def _excluded(client: Client, arguments: Namespace) -> list[str]:
     return list(map(source_of, arguments.exclude))
 
 
-def _join_engine(client: Client) -> str:
-    """Get the engine's view of files and their owners, and return the real path of its folder for temporary files.
+def _join_engine(client: Client) -> tuple[Mapping[str, Any], str]:
+    """Get the engine's view of files and their owners.
 
+    Returns:
+        Its answer to `GET /backups`, and the real path of its folder for temporary files.
     Raises:
         CommandError: This process does not run on the engine's host, or not as the engine's user.
     """
@@ -111,37 +114,23 @@ def _join_engine(client: Client) -> str:
     if not is_same:
         raise CommandError("`docker backup` must run on the engine's host and as the engine's user, usually root.")
     scratch_folder = os.path.realpath(path.with_name("tmp"))
+    engine = client.json("GET", "/backups")
     if os.geteuid():
-        join_rootless_engine(client.json("GET", "/backups")["Pid"], scratch_folder)
-    return scratch_folder
+        join_rootless_engine(engine["Pid"], scratch_folder)
+    return engine, scratch_folder
 
 
 def _restore(client: Client, arguments: Namespace) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     project = _project_or_all(arguments)
-    if arguments.all and (arguments.to or arguments.backup):
-        raise CommandError("--to and --backup are about one project, so --all cannot take them.")
+    if arguments.all and arguments.to:
+        raise CommandError("--to is about one project, so --all cannot take it.")
     variables = take_variables(os.environ)
-    scratch_folder = _join_engine(client)
-    restic = _repository(variables)
+    _, scratch_folder = _join_engine(client)
     choices = Choices(dict(map(_parse_folder, arguments.folder)), arguments.to and absolute(arguments.to))
-    if arguments.all:
-        host_restore = HostRestore(client, restic, choices, scratch_folder)
-        raise SystemExit(host_restore.run(arguments.host, is_confirmed=arguments.yes))
-    wanted = "" if arguments.backup == "latest" else arguments.backup
-    backup = read_backup(restic, choose_backup(restic.stored(), project, arguments.host, wanted))
-    check_choices([backup.index], choices)
-    layout = lay_out(backup.index, backup.stored.snapshot_id, choices, os.path.realpath)
-    restore = Restore(client, restic, backup, choices, layout, scratch_folder)
-    plan = restore.plan()
-    for line in restore.describe(plan):
-        say(line)
-    print_warnings(backup.index.differences)
-    if refusals := [*plan.refusals, *restore.about_taken_names()]:
-        raise CommandError("\n".join(["The restore has not begun.", *refusals]))
-    confirm(is_confirmed=arguments.yes)
-    restore.write_data(plan)
-    restore.finish(plan, restore.complete())
+    options = RestoreOptions(choices, arguments.host, arguments.backup, arguments.yes, arguments.start)
+    run = RestoreRun(client, _repository(variables), options, scratch_folder)
+    raise SystemExit(run.restore_host() if arguments.all else run.restore_project(project))
 
 
 def _project_or_all(arguments: Namespace) -> str:
@@ -164,34 +153,30 @@ def _list(_client: Client, _arguments: Namespace) -> None:
         (backup for backup in stored if not backup.is_legacy), key=lambda found: (found.host, found.project)
     )
     rows = (
-        (
-            found.host,
-            found.project or "(configuration)",
-            found.snapshot_id[:8],
-            f"{found.time.astimezone():%Y-%m-%d %H:%M}",
-            human_size(found.size_bytes),
-        )
-        for found in backups
+        (b.host, b.project or "(configuration)", b.snapshot_id[:8], b.when, human_size(b.size_bytes), b.group)
+        for b in backups
     )
-    print_table(("HOST", "PROJECT", "BACKUP", "TIME", "SIZE"), rows)
+    print_table(("HOST", "PROJECT", "BACKUP", "TIME", "SIZE", "GROUP"), rows)
     if len(backups) < len(stored):
         print_warnings(["the repository also has backups of version 0.7, which this version cannot restore."])
 
 
 def _reset(client: Client, arguments: Namespace) -> None:
-    client.json("DELETE", path_of(_project_or_all(arguments)))
+    if group := client.json("DELETE", path_of(_project_or_all(arguments)))["Group"]:
+        say(f"The backups of {arguments.project} go on in the group {group}. Former groups stay in the repository.")
+        return
     expected = "runs of `docker backup --all`" if arguments.all else f"a backup or a restore of {arguments.project}"
     say(f"The engine no longer expects {expected}. The repository is unchanged.")
 
 
-_PROJECT = Argument("project", "the name of a Compose project", "PROJECT", "?")
+_PROJECT = Argument("project", "the name of a project, as `docker backup ls` shows it", "PROJECT", "?")
 PLUGIN = Command(
     "backup",
-    "Back up a Compose project with restic, or restore it",
+    "Back up projects and containers with restic, or restore them",
     _back_up,
     (
         *PROJECT_OPTIONS,
-        Argument("--all", "save every project, and the engine's configuration"),
+        Argument("--all", "save all that the engine runs, its volumes and its configuration"),
         Argument("--exclude", "do not save this volume, path of the host, or label's -PATH; repeatable", "PATH", "*"),
         Argument("--every", "warn if no backup succeeds for twice this time, such as 1d", "DURATION"),
         Argument("--dry-run", "only make the checks, and print what would be saved, with the sizes"),
@@ -200,12 +185,13 @@ PLUGIN = Command(
         Command("ls", "List the backups in the repository", _list),
         Command(
             "restore",
-            "Bring back a project's files, data and images",
+            "Bring back a project's files, data, images and containers",
             _restore,
             (
                 _PROJECT,
                 Argument("--all", "restore all projects of a host, and put its configuration beside the present one"),
-                Argument("--backup", "restore this backup instead of the last one", "ID"),
+                Argument("--start", "start the containers that ran"),
+                Argument("--backup", "restore this backup instead of its project's last one; repeatable", "ID", "*"),
                 Argument("--host", "the host whose backup to restore, if several have such a project", "NAME"),
                 Argument("--to", "the project's folder (default: the one that it had)", "FILE"),
                 Argument("--folder", "move OLD=NEW, or keep OLD= as it is; repeatable", "OLD=NEW", "*"),
@@ -214,12 +200,12 @@ PLUGIN = Command(
         ),
         Command(
             "reset",
-            "Stop watching a project's backups, and give up an unfinished restore",
+            "Accept a project's new group of backups; otherwise stop watching them, and give up an unfinished restore",
             _reset,
             (_PROJECT, Argument("--all", "stop watching the runs of `docker backup --all`")),
         ),
     ),
-    examples="backup\nbackup --all --every 1d --exclude /srv/downloads\nbackup ls\nbackup restore --all\n"
+    examples="backup\nbackup --all --every 1d --exclude /srv/downloads\nbackup ls\nbackup restore --all --start\n"
     "backup restore wiki --folder /mnt/photos=",
 )
 

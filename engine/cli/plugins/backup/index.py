@@ -5,7 +5,6 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Entry, Inventory, Kind, Method
 
 INDEX_NAME, IMAGES_NAME = "docker-backup.json", "docker-backup-images.tar"
@@ -27,19 +26,25 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Container(msgspec.Struct, frozen=True, kw_only=True):
-    """A container of a service.
+    """A container of the project.
 
     Attributes:
+        service: Its service in the Compose file, or "".
         anonymous: The anonymous volume at each path.
-        inspected: The output of `docker inspect`, for people. A restore reads only which other containers it needs.
+        inspected: The output of `docker inspect`.
+        saved: The engine's `SavedContainer`, from which it creates the container again. Version 2 lacks it.
     """
 
     name: str
     service: str
-    number: str
     image_id: str
     anonymous: dict[str, str]
     inspected: dict[str, Any]
+    saved: dict[str, Any] = {}
+
+    @property
+    def blueprint(self) -> Any:
+        return self.saved.get("Blueprint")
 
 
 class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,25 +63,12 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     """How Compose was called for a project. Paths are absolute, and may contain symbolic links.
 
     Attributes:
-        files: The Compose files that `-f` must name; none if Compose finds them by itself.
-        env_files: The files that `--env-file` must name.
-        owner_variables: `HOME` and `USER` of the Compose file's owner, if `docker backup --all` has found them.
+        env_files: The files that `--env-file` has named.
     """
 
     folder: str
-    files: list[str] = []
-    env_files: list[str] = []
-    profiles: list[str] = []
-    owner_variables: dict[str, str] = {}
-
-    def options(self, project: str = "") -> list[str]:
-        """Return the options for a Compose that runs in `folder`. They name the project unless that is ""."""
-        words = ["-p", project] if project else []
-        if self.files:
-            words += ("--project-directory", self.folder)
-        for option, values in (("-f", self.files), ("--env-file", self.env_files), ("--profile", self.profiles)):
-            words += (word for value in values for word in (option, value))
-        return words
+    files: tuple[str, ...] = ()
+    env_files: tuple[str, ...] = ()
 
 
 class Owner(NamedTuple):
@@ -96,15 +88,14 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         shared: The paths inside saved folders that belong to other projects, each with the name of that project.
         writable_folders: The real paths that containers of any project could write.
         repository_paths: The real paths of a local repository and of restic's cache, which are never saved.
-        networks: The body of the request that creates each external network.
-        external_volumes: The body of the request for each external volume without saved files.
-        fixed_subnets: The external networks that cannot be given another subnet.
-        differences: Sentences about the containers that did not match the Compose files, or could write them.
+        networks: The body of the request that creates each network. Version 2 has only the external ones.
+        external_volumes: The body of the request for each volume without saved files.
+        mount_points: The host's mount points at, above or below the saved paths.
         unsaved: What the project needs and the backup lacks, each with the reason.
-        has_doubtful_files: The backup has not read the Compose files, so a container may have put anything into them.
+        lost: The sources whose earlier data only the backups of former groups have, unless the user has accepted that.
     """
 
-    version: Literal[2] = 2
+    version: Literal[2, 3] = 3
     inventory: Inventory
     deployment: Deployment | None
     volumes: dict[str, SavedVolume] = {}
@@ -117,22 +108,13 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     containers: list[Container] = []
     networks: dict[str, dict[str, Any]] = {}
     external_volumes: dict[str, dict[str, Any]] = {}
-    fixed_subnets: list[str] = []
-    differences: list[str] = []
+    mount_points: list[str] = []
     unsaved: list[str] = []
-    has_doubtful_files: bool = False
+    lost: list[str] = []
 
     @property
     def project(self) -> str:
         return self.inventory.project
-
-    @property
-    def joins_other_projects(self) -> bool:
-        """Whether a container uses the namespace of one that is not in this project, as behind a VPN container."""
-        own = {f"container:{container.inspected['Id']}" for container in self.containers}
-        hosts = (container.inspected["HostConfig"] for container in self.containers)
-        modes = {host.get(key, "") for host in hosts for key in ("NetworkMode", "PidMode", "IpcMode")}
-        return any(mode.startswith("container:") for mode in modes - own)
 
     def path_of(self, entry: Entry) -> str:
         """Return where the files of a saved entry are in the snapshot."""
@@ -150,11 +132,3 @@ def saved_links(inventory: Inventory) -> Iterator[tuple[str, str]]:
     for entry in inventory:
         if entry.method is not Method.NONE and entry.exists:
             yield from entry.links.items()
-
-
-def decode_index(text: bytes) -> Index:
-    """Return the index. Raises CommandError unless the text is a well-formed index."""
-    try:
-        return msgspec.json.decode(text, type=Index)
-    except (ValueError, RecursionError) as error:
-        raise CommandError(f"The index of the backup is not valid: {error}") from error

@@ -5,15 +5,22 @@ import hashlib
 import json
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from engine.cli.plugins.backup.index import Deployment, Index, saved_links, saved_trees
+from engine.cli.plugins.backup.index import Index, saved_links, saved_trees
 from engine.cli.plugins.backup.paths import innermost, is_within, moved
 from engine.cli.plugins.client import CommandError
 from engine.formats.project.inventory import Category, Entry, Kind, Method
 from engine.lib import shell
+
+_SUPPLIERS = {
+    Category.READ_ONLY: (Category.READ_ONLY, Category.LEFT_OUT, Category.WRITABLE),
+    Category.LEFT_OUT: (Category.READ_ONLY, Category.LEFT_OUT),
+}
+"""For a place of each category, the outer places of other projects from which it is restored."""
 
 
 class Choices(NamedTuple):
@@ -76,8 +83,8 @@ class Layout(NamedTuple):
         shared: The paths inside the places that belong to other projects.
         unsaved: The real paths inside the places that the backup does not have, and that a restore never touches.
         links: The target of each symbolic link that leads to a place, by the link's real path.
-        writable_folders: The real paths that containers of any project could write.
-        deployment: How to call Compose here; None if the backup has no Compose files.
+        moves: The new path of each folder or file that the options move, by its former path.
+        kept: The destinations that `--folder` keeps as they are.
         key: Stands for the backup and these destinations, so that the engine can tell a repeated restore.
         suppliers: The destinations among `places` and `shared` that come from the backup of another project, each with
             the name of that project.
@@ -87,10 +94,13 @@ class Layout(NamedTuple):
     shared: Sequence[SharedPath]
     unsaved: Sequence[str]
     links: Mapping[str, str]
-    writable_folders: Sequence[str]
-    deployment: Deployment | None
+    moves: Mapping[str, str]
+    kept: Collection[str]
     key: str
     suppliers: Mapping[str, str] = {}
+
+    def is_from_elsewhere(self, place: Place) -> bool:
+        return place.destination in self.kept or place.destination in self.suppliers
 
 
 class RestorePlan(NamedTuple):
@@ -145,9 +155,7 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
             | moves
         )
 
-    def relocated(path: str) -> str:
-        old = innermost(path, moves)
-        return moved(path, old, moves[old]) if old else path
+    relocated = partial(relocate, moves)
 
     def destination(saved_path: str) -> str:
         """Resolve only the links of the host's owner. A container could have made those in a folder that it writes."""
@@ -166,12 +174,6 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
         for path, target in saved_links(index.inventory)
         if path not in moves
     }
-    deployment = index.deployment and replace(
-        index.deployment,
-        folder=relocated(index.deployment.folder),
-        files=list(map(relocated, index.deployment.files)),
-        env_files=list(map(relocated, index.deployment.env_files)),
-    )
     kept = [source for source in _sources(index) if choices.folders.get(source) == ""]
     described = [backup_id, [place.destination for place in places], kept]
     key = hashlib.sha256(json.dumps(described).encode()).hexdigest()
@@ -181,10 +183,15 @@ def lay_out(index: Index, backup_id: str, choices: Choices, real_path: Callable[
         shared=[SharedPath(path, real_path(relocated(path)), project) for path, project in index.shared.items()],
         unsaved=[real_path(relocated(path)) for path in (*holes, *index.repository_paths)],
         links={path: target for path, target in links.items() if path != target},
-        writable_folders=list(map(destination, index.writable_folders)),
-        deployment=deployment,
+        moves=moves,
+        kept={*kept, *(place.destination for place in places if place.entry.source in kept)},
         key=key,
     )
+
+
+def relocate(moves: Mapping[str, str], path: str) -> str:
+    old = innermost(path, moves)
+    return moved(path, old, moves[old]) if old else path
 
 
 def _check_places(places: Sequence[Place], choices: Choices, real_path: Callable[[str], str]) -> None:
@@ -204,8 +211,8 @@ def share_out(layouts: Mapping[str, Layout], outdated: Collection[str] = ()) -> 
     """Choose the one backup from which each path comes, for projects that are restored together.
 
     It is that of the project with the innermost place for the path. Among equal places, a snapshot goes before a copy,
-    a writer before a reader, and then the newer backup. What a project only reads in another's snapshot comes from that
-    snapshot, so that the files of a database are all from one moment.
+    a writer before a reader, and then the newer backup. But a copy inside another comes from the outer one, so that
+    hard links stay. And what a project only reads in another's snapshot comes from that, so that it is of one moment.
 
     Args:
         layouts: The layout of each project, with the oldest backup first.
@@ -228,11 +235,13 @@ def share_out(layouts: Mapping[str, Layout], outdated: Collection[str] = ()) -> 
     candidates = [pair for pair in candidates if pair[0] not in outdated or not is_superseded(pair[1])]
     candidates.sort(key=lambda pair: (pair[1].entry.method is Method.SNAPSHOT, pair[1].entry.is_writable))
     chosen = {place.destination: (project, place) for project, place in candidates}
-    for destination, (_, place) in sorted(chosen.items()):
-        outer = innermost(os.path.dirname(destination), chosen)
-        if place.entry.category is Category.READ_ONLY and outer:
-            writer, outer_place = chosen[outer]
-            if outer_place.entry.method is Method.SNAPSHOT and not innermost(destination, layouts[writer].unsaved):
+    for destination, (project, place) in sorted(chosen.items()):
+        if outer := innermost(os.path.dirname(destination), chosen):
+            supplier, outer_place = chosen[outer]
+            layout = layouts[supplier]
+            has_it = supplier != project and outer not in layout.kept and not innermost(destination, layout.unsaved)
+            is_older = supplier in outdated and project not in outdated and outer_place.entry.method is Method.COPY
+            if has_it and not is_older and outer_place.entry.category in _SUPPLIERS.get(place.entry.category, ()):
                 del chosen[destination]
     owners = {destination: project for destination, (project, _) in chosen.items()}
     return {project: _with_suppliers(project, layout, owners) for project, layout in layouts.items()}
@@ -250,13 +259,12 @@ def _with_suppliers(project: str, layout: Layout, owners: Mapping[str, str]) -> 
     return layout._replace(shared=list(shared.values()), suppliers=suppliers)
 
 
-def plan_restore(layout: Layout, choices: Choices, found: Mapping[str, Found]) -> RestorePlan:
+def plan_restore(layout: Layout, found: Mapping[str, Found]) -> RestorePlan:
     """Decide about each place, so that nothing is overwritten. `found` is what each destination has."""
     restored, supplied, kept, refusals = [], [], [], []
     for place in layout.places:
-        entry = place.entry
         present = found[place.destination]
-        if choices.folders.get(entry.source) == "":
+        if place.destination in layout.kept:
             kept.append((place, "--folder"))
         elif place.destination in layout.suppliers:
             supplied.append(place)
@@ -299,9 +307,9 @@ def _refusal(place: Place, present: Found) -> str:
     if present is Found.PARTIAL:
         problem = "has files, but lacks some that the backup has"
     if place.entry.kind is Kind.VOLUME:
-        problem = problem if present is Found.PARTIAL else "exists"
+        problem = problem if present is Found.PARTIAL else "exists, and may be newer than the backup"
         return shell.message(
-            t"The volume {name} {problem}. Remove it with `docker volume rm {name}`, or keep it with `{option}`."
+            t"The volume {name} {problem}. Keep it with `{option}`, or remove it with `docker volume rm {name}`."
         )
     return shell.message(t"{name} {problem}. Move it away, or keep it as it is with `{option}`.")
 

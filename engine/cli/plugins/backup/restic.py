@@ -13,12 +13,14 @@ import subprocess
 import sys
 import tempfile
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence, Set
+from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
+
+import msgspec
 
 from engine.cli.plugins.backup.namespace import MountNamespace, interrupt_with_parent
 from engine.cli.plugins.client import CommandError
@@ -28,19 +30,19 @@ from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
 
 TAG = "docker-backup"
-"""Every backup has this tag, and `project=NAME`. The parts of the backups of version 0.7 have only the second."""
+"""Every backup has this tag, `project=NAME` and `group=NAME`. Those of version 0.7 have only the second."""
 VERSION_MIN = (0, 18)
 """Earlier versions fail on a file that vanishes while its folder is read."""
 STOP_S = 10.0
 HOST_BACKUP = ""
 """Stands for a project's name in the backup of the engine's configuration, whose second tag is `configuration`."""
 _HOST_TAG = "configuration"
-_PROJECT_TAG = "project="
 _VARIABLES = ("RESTIC_", "AWS_", "AZURE_", "B2_", "GOOGLE_", "OS_", "RCLONE_", "ST_")
 """The beginnings of the names of restic's variables, and of those for its kinds of storage."""
 _WHERE_TO_GET_IT = "Debian 13 has it as a package. For other systems, see https://restic.net/#installation"
 _SFTP_LOST = (": connection lost", ": ssh command exited")
 _SKIPPED = " does not exist, skipping"
+_INDEX_BYTES_MAX = 64 << 20
 _COMPLAINTS_MAX = 50
 _SHOWN_LENGTH_MAX = 300
 _REASONS = (
@@ -74,6 +76,11 @@ class Stored(NamedTuple):
     paths: Sequence[str]
     size_bytes: int
     is_legacy: bool
+    group: str = ""
+
+    @property
+    def when(self) -> str:
+        return f"{self.time.astimezone():%Y-%m-%d %H:%M}"
 
     def path_named(self, name: str) -> str:
         """Return the one of `paths` that is a file with this name. Raises CommandError."""
@@ -150,6 +157,14 @@ class Restic:
         with self._reading(["--no-lock", "dump", snapshot_id, path]) as output:
             yield output
 
+    def read_index[T](self, stored: Stored, name: str, kind: type[T]) -> T:
+        with self.dump(stored.snapshot_id, stored.path_named(name)) as file:
+            text = file.read(_INDEX_BYTES_MAX)
+        try:
+            return msgspec.json.decode(text, type=kind)
+        except (ValueError, RecursionError) as error:
+            raise CommandError(f"The index of the backup is not valid: {error}") from error
+
     def files(self, snapshot_id: str, folder: str) -> Generator[str]:
         """Yield the paths that a snapshot has below a folder, except directories and names that are not UTF-8."""
         with self._reading(["--no-lock", "ls", "--json", "--recursive", snapshot_id, folder]) as output:
@@ -157,7 +172,15 @@ class Restic:
                 if node.get("type", "dir") != "dir" and "\ufffd" not in node["path"]:
                     yield node["path"]
 
-    def backup(self, namespace: MountNamespace, project: str, paths: Sequence[str], excluded: Sequence[str]) -> Saved:
+    def backup(
+        self,
+        namespace: MountNamespace,
+        project: str,
+        group: str,
+        paths: Sequence[str],
+        excluded: Sequence[str],
+        earlier_ids: Sequence[str],
+    ) -> Saved:
         """Store paths as they are inside a namespace, without those that match the patterns `excluded`.
 
         restic is interrupted at its first error about a file. It may have stored a snapshot all the same.
@@ -167,9 +190,9 @@ class Restic:
             reason = error.message.rpartition(": ")[2]
             raise CommandError(f"restic cannot read {_abridged(error.path)}: {_abridged(reason)}")
 
-        # The parent is the last backup of this project on this host, although its paths may have been others.
-        tag = _HOST_TAG if project == HOST_BACKUP else f"{_PROJECT_TAG}{project}"
-        words = ["backup", "--no-scan", "--group-by=host,tags", f"--tag={TAG}", f"--tag={tag}"]
+        tags = [_HOST_TAG] if project == HOST_BACKUP else [f"project={project}", f"group={group}"]
+        words = ["backup", "--no-scan", *(f"--tag={tag}" for tag in (TAG, *tags))]
+        words += (f"--parent={parent}" for parent in earlier_ids[-1:])  # Its paths and its group may have been others.
         summary = self._transfer(namespace, [*words, *_options(excluded), "--", *paths], "Saved", interrupt)
         if not summary.get("snapshot_id"):
             raise CommandError("restic has stored no snapshot.")
@@ -187,19 +210,19 @@ class Restic:
         words = ["--no-lock", "restore", snapshot_id, f"--target={target}", "--sparse", *_options(excluded)]
         self._transfer(namespace, words, "Restored", on_error)
 
-    def snapshot_ids(self, project: str) -> set[str]:
-        """Return the ids of a project's snapshots from this host."""
-        return {stored.snapshot_id for stored in self.stored() if (stored.project, stored.host) == (project, self.host)}
+    def snapshot_ids(self, project: str) -> list[str]:
+        """Return the ids of a project's snapshots from this host, oldest first."""
+        return [stored.snapshot_id for stored in self.stored() if (stored.project, stored.host) == (project, self.host)]
 
     @contextmanager
-    def forgetting_on_error(self, project: str, earlier_ids: Set[str]) -> Iterator[None]:
+    def forgetting_on_error(self, project: str, earlier_ids: Sequence[str]) -> Iterator[None]:
         """If the block fails, remove what it has stored: `restic forget` could keep that instead of a good backup."""
         try:
             yield
         except BaseException as error:
             new_ids = []
             try:
-                if new_ids := sorted(self.snapshot_ids(project) - earlier_ids):
+                if new_ids := sorted({*self.snapshot_ids(project)} - {*earlier_ids}):
                     # This needs the repository for itself, so it waits a while for other backups.
                     with self._reading(["forget", "--retry-lock=1m", *new_ids]):
                         pass
@@ -291,14 +314,14 @@ def _local_repository(environment: Mapping[str, str]) -> str:
 
 def _stored(row: Mapping[str, Any]) -> Stored | None:
     tags = row.get("tags") or ()
-    project = next((tag.removeprefix(_PROJECT_TAG) for tag in tags if tag.startswith(_PROJECT_TAG)), None)
-    if TAG in tags and _HOST_TAG in tags:
-        project = HOST_BACKUP
+    values = dict(tag.split("=", 1) for tag in tags if "=" in tag)
+    project = HOST_BACKUP if TAG in tags and _HOST_TAG in tags else values.get("project")
     if project is None:
         return None
     size_bytes = (row.get("summary") or {}).get("total_bytes_processed", 0)
     time = datetime.fromisoformat(row["time"])
-    return Stored(row["id"], project, row.get("hostname", ""), time, row["paths"] or (), size_bytes, TAG not in tags)
+    host, group = row.get("hostname", ""), values.get("group", "")
+    return Stored(row["id"], project, host, time, row["paths"] or (), size_bytes, TAG not in tags, group)
 
 
 def _options(excluded: Sequence[str]) -> list[str]:

@@ -3,7 +3,9 @@
 import hashlib
 import os
 import stat
+import sys
 import tempfile
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -12,88 +14,93 @@ from urllib.parse import quote
 
 import msgspec
 
-from engine.cli.plugins import compose_model
 from engine.cli.plugins.backup import objects
-from engine.cli.plugins.backup.index import IMAGES_NAME, INDEX_NAME, Index, Owner, SavedVolume, saved_links, saved_trees
+from engine.cli.plugins.backup.containers import PLACEHOLDER
+from engine.cli.plugins.backup.index import (
+    IMAGES_NAME,
+    INDEX_NAME,
+    Deployment,
+    Index,
+    Owner,
+    saved_links,
+    saved_trees,
+)
 from engine.cli.plugins.backup.namespace import READ_ONLY, MountNamespace, mount_namespace
-from engine.cli.plugins.backup.project_files import ProjectFiles
-from engine.cli.plugins.backup.restic import Restic, Saved
+from engine.cli.plugins.backup.project_files import ProjectFiles, find_files
+from engine.cli.plugins.backup.restic import Restic
 from engine.cli.plugins.backup.view import mount_layers, plan_view
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError
 from engine.cli.plugins.output import print_table, print_warnings, say
-from engine.cli.plugins.projects import service_containers
 from engine.formats.project.inventory import Category, Inventory, Kind, Method, folders_above
 from engine.formats.project.listing import describe, with_reason
+from engine.formats.project.messages import BackupPlan
+from engine.lib import shell
 from engine.lib.gocompat.units import human_size
+from engine.lib.printable import printable
 
-NO_FILES = "the Compose files (they are not on this host)"
 _CHUNK_BYTES = 1 << 20
 
 
-class Job(NamedTuple):
-    """What to back up.
+class Options(NamedTuple):
+    """The options of a run.
 
     Attributes:
-        files: None if the project's Compose files are not on this host.
+        restic: The repository; None for a dry run.
         excluded: The values of `--exclude`: names of volumes, and absolute paths.
         every_ns: The interval at which backups are due; 0 keeps the one that was set before.
-        is_for_all: It is a part of `docker backup --all`, whose `excluded` may be about other projects.
+        scratch_folder: A folder in the engine's data root. In a backup, it has the index and the images.
+        writable_folders: The real paths that containers can write.
+        is_for_all: It is `docker backup --all`, whose `excluded` may be about other projects.
+        given_files: The Compose files that the user has named.
     """
 
-    project: str
-    files: ProjectFiles | None
-    excluded: Sequence[str] = ()
-    every_ns: int = 0
-    is_for_all: bool = False
-
-    def request(self) -> dict[str, object]:
-        request: dict[str, object] = {"Excluded": self.excluded, "Every": self.every_ns, "IsForAll": self.is_for_all}
-        if self.files is not None:
-            request |= {"Services": self.files.services, "Folder": self.files.deployment.folder}
-            request |= {"Files": self.files.compose_files, "EnvFiles": self.files.env_files}
-        return request
+    restic: Restic | None
+    excluded: Sequence[str]
+    every_ns: int
+    scratch_folder: str
+    writable_folders: Sequence[str]
+    is_for_all: bool
+    given_files: Deployment | None
 
 
 class Result(NamedTuple):
-    """A backup that is stored. `undecided` is what it lacks until the user decides about it, with the choices."""
+    """What a backup has saved. `gaps` is what the project needs and the backup lacks, beside its inventory."""
 
-    saved: Saved
     inventory: Inventory
-    undecided: Sequence[str]
+    gaps: Sequence[str]
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a source has a fault. All others are stored."""
+        return any(entry.is_undecided and entry.obstacle and entry.obstacle.is_fault for entry in self.inventory)
 
 
-def back_up(client: Client, restic: Restic, job: Job, scratch_folder: str) -> Inventory:
-    """Make a backup, let the engine record its end, and print the result.
+def back_up(client: Client, project: str, options: Options) -> Result | None:
+    """Make a backup, let the engine record its end, and print the result. Return None if nothing was stored.
 
-    Args:
-        client: The engine.
-        restic: The repository.
-        job: What to back up.
-        scratch_folder: A folder in the engine's data root. In the backup, it has the index and the images.
     Raises:
-        CommandError, OSError: The backup has failed.
+        ConnectionLostError: The engine has gone.
     """
-    backup = _Backup(client, restic, job, scratch_folder)
+    backup = None
     with ExitStack() as run:  # A run that is closed before its report counts as interrupted.
         try:
-            saved, inventory, undecided = backup.save(run.enter_context(backup.start()))
-        except BaseException as error:
-            report_failure(client, job.project, error, job.every_ns, backup.run_id)
+            files = find_files(client, project, options.writable_folders, options.given_files)
+            backup = _Backup(client, project, files, options)
+            return backup.save(options.restic, run) if options.restic else backup.print_plan()
+        except ConnectionLostError:
             raise
-        backup_id = saved.snapshot_id[:8]
-        client.post_json(path_of(job.project, "/report"), {"Run": backup.run_id, "BackupId": backup_id})
-    print_warnings(f"the backup lacks {sentence}." for sentence in undecided)
-    result = "is stored, but lacks what the warnings name" if undecided else "is complete"
-    sizes = f"It has {human_size(saved.total_bytes)}, and has added {human_size(saved.added_bytes)} to the repository."
-    say(f"The backup {backup_id} of {job.project} {result}. {sizes}")
-    return inventory
+        except Exception as error:
+            if not isinstance(error, CommandError | OSError):
+                traceback.print_exc()
+            if options.restic:
+                report_failure(client, project, error, options.every_ns, backup.run_id if backup else "")
+            print(printable(f"The backup of {project} has failed: {error}"), file=sys.stderr, flush=True)
+            return None
 
 
 def report_failure(client: Client, project: str, error: BaseException, every_ns: int = 0, run_id: str = "") -> None:
     """Let the engine raise its warning, because nobody may be reading this output. It may be away itself."""
-    failure = (
-        "`docker backup` was interrupted" if isinstance(error, KeyboardInterrupt) else "`docker backup` has crashed"
-    )
+    failure = f"`docker backup` {'was interrupted' if isinstance(error, KeyboardInterrupt) else 'has crashed'}"
     if isinstance(error, CommandError | OSError):
         failure = str(error)
     with suppress(CommandError):
@@ -105,17 +112,6 @@ def path_of(project: str, verb: str = "") -> str:
     return f"/backups/{quote(project, safe='')}{verb}"
 
 
-def print_plan(client: Client, job: Job) -> Inventory:
-    """Print what a backup would save, with the sizes. Raises CommandError."""
-    plan = client.post_json(f"/backups/{job.project}/plan", job.request())
-    inventory = msgspec.convert(plan["Inventory"], Inventory)
-    _print_inventory(inventory, job)
-    sizes = {source: human_size(size) for source, size in plan["Sizes"].items()}
-    print_table(("SOURCE", "SIZE"), ((tree.name, sizes.get(tree.source, "unknown")) for tree in saved_trees(inventory)))
-    print_warnings(f"the backup would lack {sentence}." for sentence in plan["Undecided"])
-    return inventory
-
-
 class _Backup:
     """One run of `back_up`. Methods raise CommandError and OSError.
 
@@ -123,38 +119,50 @@ class _Backup:
         run_id: The engine's name for the run, once it has begun.
     """
 
-    def __init__(self, client: Client, restic: Restic, job: Job, scratch_folder: str) -> None:
+    def __init__(self, client: Client, project: str, files: ProjectFiles, options: Options) -> None:
         self._client = client
-        self._restic = restic
-        self._job = job
-        self._scratch_folder = scratch_folder
+        self._project = project
+        self._files = files
+        self._scratch_folder = options.scratch_folder
+        self._request = {
+            "Services": files.services,
+            "Folder": files.deployment.folder if files.deployment else "",
+            "Files": sorted(files.files),
+            "Excluded": options.excluded,
+            "Every": options.every_ns,
+            "IsForAll": options.is_for_all,
+        }
         self.run_id = ""
 
-    def start(self) -> closing[Any]:
-        """Check what needs no snapshot, and return the engine's messages. The run lasts until they are closed."""
-        job = self._job
-        waiting = objects.services_with_placeholders(self._client, job.project)
-        if job.files and job.files.services:
-            waiting &= job.files.services.keys()
-        elif any(row["State"] == "running" for row in service_containers(self._client, job.project)):
-            waiting.clear()  # The project was started, so these are the services of inactive profiles.
-        if waiting:
-            raise CommandError(f"{min(waiting)} was restored, but not started yet. Start the project first.")
-        self._earlier_ids = self._restic.snapshot_ids(job.project)
-        return closing(self._client.messages("POST", f"/backups/{job.project}/run", document=job.request()))
+    def print_plan(self) -> Result:
+        """Print what a backup would save, with the sizes."""
+        plan = msgspec.convert(self._client.post_json(path_of(self._project, "/plan"), self._request), BackupPlan)
+        result = self._announce(plan)
+        sizes = {source: human_size(size) for source, size in plan.sizes.items()}
+        trees = saved_trees(plan.inventory)
+        print_table(("SOURCE", "SIZE"), ((tree.name, sizes.get(tree.source, "unknown")) for tree in trees))
+        print_warnings(_warnings(plan, "would lack"))
+        return result
 
-    def save(self, messages: Iterator[Mapping[str, Any]]) -> Result:
+    def save(self, restic: Restic, run: ExitStack) -> Result:
         """Store the project as one snapshot of restic. After a failure, the repository has no new snapshot."""
+        client, project = self._client, self._project
+        earlier_ids = restic.snapshot_ids(project)
+        messages = run.enter_context(closing(client.messages("POST", path_of(project, "/run"), None, self._request)))
         plan, snapshots = self._await_snapshots(messages)
-        index = self._index(plan)
-        self._announce(index)
+        result = self._announce(plan)
+        index = self._index(plan, result.gaps, restic)
+        if by_digest := [image.digest for image in index.images if image.digest]:
+            say(f"Images by digest: {', '.join(by_digest)}.")
+        if whole := [(image.names or [image.image_id])[0] for image in index.images if not image.digest]:
+            say(f"Whole images: {', '.join(whole)}.")
         with mount_namespace() as namespace:
             own_files = [f"{self._scratch_folder}/{name}" for name in (INDEX_NAME, IMAGES_NAME)]
             whole_images = [image.image_id for image in index.images if not image.digest]
             own_files = own_files if whole_images else own_files[:1]
-            os.makedirs(self._restic.cache, 0o700, exist_ok=True)
+            os.makedirs(restic.cache, 0o700, exist_ok=True)
             locations = {source: os.path.realpath(snapshot["Path"]) for source, snapshot in snapshots.items()}
-            view = plan_view(index, locations, plan["WritableFolders"], own_files)
+            view = plan_view(index, locations, plan.writable_folders, own_files)
             with tempfile.NamedTemporaryFile(dir=self._scratch_folder, delete=False) as archive:
                 try:
                     archive_tree = namespace.clone(archive.name, READ_ONLY)
@@ -163,75 +171,76 @@ class _Backup:
                 finally:
                     os.unlink(archive.name)  # The mount keeps the file, and nothing is left if this is killed.
                 self._write_images(whole_images, archive)
-            with self._restic.forgetting_on_error(index.project, self._earlier_ids):
-                saved = self._restic.backup(namespace, index.project, view.paths, view.excluded)
+            with restic.forgetting_on_error(project, earlier_ids):
+                saved = restic.backup(namespace, project, plan.group, view.paths, view.excluded, earlier_ids)
                 self._check_undisturbed(namespace, trees, snapshots)
-        return Result(saved, index.inventory, plan["Undecided"])
+        backup_id = saved.snapshot_id[:8]
+        client.post_json(path_of(project, "/report"), {"Run": self.run_id, "BackupId": backup_id})
+        print_warnings(warnings := list(_warnings(plan, "lacks")))
+        state = "is stored, but lacks what the warnings name" if warnings else "is complete"
+        total, added = human_size(saved.total_bytes), human_size(saved.added_bytes)
+        say(f"The backup {backup_id} of {project} {state}. It has {total}, and has added {added} to the repository.")
+        return result
 
-    def _await_snapshots(self, messages: Iterator[Mapping[str, Any]]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-        """Return the engine's `BackupPlan`, and the `Name` and the `Path` of each of its snapshots by the source."""
+    def _await_snapshots(self, messages: Iterator[Mapping[str, Any]]) -> tuple[BackupPlan, Mapping[str, Any]]:
+        """Return the engine's plan, and the `Name` and the `Path` of each of its snapshots by the source."""
         for message in messages:
             if "Run" in message:
                 self.run_id = message["Run"]
             elif "Status" in message:
                 say(message["Status"])
             elif "Plan" in message:  # It comes again if an upgrade has begun meanwhile.
-                plan = message["Plan"]
+                plan = msgspec.convert(message["Plan"], BackupPlan)
             elif "Snapshots" in message:
                 return plan, message["Snapshots"]
         raise ConnectionLostError("The connection to the engine was lost.")
 
-    def _index(self, plan: Mapping[str, Any]) -> Index:
-        client = self._client
-        files = self._job.files
-        inventory = msgspec.convert(plan["Inventory"], Inventory)
+    def _index(self, plan: BackupPlan, gaps: Sequence[str], restic: Restic) -> Index:
+        client, files, inventory = self._client, self._files, plan.inventory
         trees = saved_trees(inventory)
         found = (client.json("GET", f"/volumes/{tree.source}") for tree in trees if tree.kind is Kind.VOLUME)
-        volumes = {
-            volume["Name"]: SavedVolume(
-                path=os.path.realpath(volume["Mountpoint"]), settings=objects.settings_of(volume)
-            )
-            for volume in found
-        }
-        containers = [objects.describe_container(client, container_id, volumes) for container_id in plan["Containers"]]
-        services = files.services if files else {}
-        model = files.model if files else {}
-        present = {name: objects.id_of_image(client, name) for name in {found["Image"] for found in services.values()}}
-        inspected = [container.inspected for container in containers]
+        volumes = {volume["Name"]: objects.describe_saved_volume(volume) for volume in found}
+        containers = [objects.describe_container(client, *pair, volumes) for pair in plan.containers.items()]
+        waiting = [container.name for container in containers if container.inspected["Path"].startswith(PLACEHOLDER)]
+        if waiting and not any(container.inspected["State"]["Running"] for container in containers):
+            raise CommandError(f"The restore of {waiting[0]} is not complete. Repeat it, or deploy the project.")
+        inspected = [container.inspected for container in containers if container.blueprint]
         attached = (name for found in inspected for name in found["NetworkSettings"]["Networks"])
-        external_networks = (*attached, *compose_model.external_names(model, "networks"))
-        networks = objects.describe_networks(client, inventory.project, external_networks)
         mounted = (mount["Name"] for found in inspected for mount in found["Mounts"] if mount["Type"] == "volume")
-        unsaved_volumes = {*mounted, *compose_model.external_names(model, "volumes")} - volumes.keys()
         paths = (*(tree.source for tree in trees), *(path for path, _ in saved_links(inventory)))
         parents = {folder for path in paths for folder in folders_above(path)}
-        differences = list(objects.differences(containers, services, present, plan["HeldImages"])) if services else []
         return Index(
             inventory=inventory,
-            deployment=files.deployment if files else None,
+            deployment=files.deployment,
             volumes=volumes,
             digests={tree.source: digest_of(tree.source) for tree in trees if tree.category is Category.PROJECT_FILE},
             parents={folder: _owner_of(folder) for folder in parents},
-            writable_folders=plan["WritableFolders"],
-            shared={path: name for path, name in plan["OtherProjects"].items() if _is_inside_saved(inventory, path)},
-            repository_paths=list(filter(None, (self._restic.repository, self._restic.cache))),
-            images=objects.describe_images(client, containers, services, plan["HeldImages"]),
+            writable_folders=plan.writable_folders,
+            shared={path: name for path, name in plan.other_projects.items() if _is_inside_saved(inventory, path)},
+            repository_paths=list(filter(None, (restic.repository, restic.cache))),
+            images=objects.describe_images(client, containers, self._further_images(plan)),
             containers=containers,
-            networks=networks,
-            external_volumes=objects.describe_external_volumes(client, inventory.project, unsaved_volumes),
-            fixed_subnets=objects.with_fixed_subnets(networks, containers),
-            differences=[*differences, *(files.warnings if files else ())],
-            unsaved=[*map(with_reason, inventory.unsaved()), *unsaved_files(inventory, self._job)],
-            has_doubtful_files=not services,
+            networks=objects.describe_networks(client, (*attached, *files.networks)),
+            external_volumes=objects.describe_volumes(client, {*mounted, *files.volumes} - volumes.keys()),
+            mount_points=plan.mount_points,
+            unsaved=[*map(with_reason, inventory.unsaved()), *gaps, *(f"the container {n}" for n in waiting)],
+            lost=list(plan.lost),
         )
 
-    def _announce(self, index: Index) -> None:
-        _print_inventory(index.inventory, self._job)
-        if by_digest := [image.digest for image in index.images if image.digest]:
-            say(f"Images by digest: {', '.join(by_digest)}.")
-        if whole := [(image.names or [image.image_id])[0] for image in index.images if not image.digest]:
-            say(f"Whole images: {', '.join(whole)}.")
-        print_warnings(index.differences)
+    def _announce(self, plan: BackupPlan) -> Result:
+        """Print what is saved, and what is not."""
+        lacking = sorted(self._files.images - self._further_images(plan).keys())
+        gaps = [*self._files.unsaved(plan.inventory), *(f"the image {n} (missing, or rolled back)" for n in lacking)]
+        for sentence in describe(plan.inventory):
+            say(sentence)
+        if gaps:
+            say(f"Also not saved: {', '.join(gaps)}.")
+        return Result(plan.inventory, gaps)
+
+    def _further_images(self, plan: BackupPlan) -> dict[str, str]:
+        """Return the ids of the images that no container has, by their names."""
+        ids = {name: objects.id_of_image(self._client, name) for name in self._files.images}
+        return {name: image_id for name, image_id in ids.items() if image_id and image_id not in plan.held_images}
 
     def _add_own_files(self, namespace: MountNamespace, index: Index, archive_tree: int) -> None:
         folder = Path(self._scratch_folder)
@@ -259,6 +268,14 @@ class _Backup:
                 raise CommandError(f"The snapshot {source}@{snapshot['Name']} was removed while it was saved.")
 
 
+def _warnings(plan: BackupPlan, verb: str) -> Iterator[str]:
+    yield from (f"the backup {verb} {sentence}." for sentence in plan.undecided)
+    if plan.lost:
+        problem = f"the backup {verb} the earlier data of {', '.join(plan.lost)}"
+        reset = shell.command(t"docker backup reset {plan.inventory.project}")
+        yield f"{problem}. The former backups are kept. To do without that data, run `{reset}`."
+
+
 def digest_of(path: str) -> str:
     """Return the SHA-256 of a regular file. Raises OSError."""
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
@@ -273,15 +290,3 @@ def _is_inside_saved(inventory: Inventory, path: str) -> bool:
 def _owner_of(folder: str) -> Owner:
     status = os.stat(folder)
     return Owner(status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
-
-
-def unsaved_files(inventory: Inventory, job: Job) -> list[str]:
-    """Return what the project needs and its backup lacks, apart from the entries of its inventory."""
-    return list(job.files.unsaved(inventory)) if job.files else [NO_FILES]
-
-
-def _print_inventory(inventory: Inventory, job: Job) -> None:
-    for sentence in describe(inventory):
-        say(sentence)
-    if unsaved := unsaved_files(inventory, job):
-        say(f"Also not saved: {', '.join(unsaved)}.")

@@ -1,19 +1,19 @@
 """Reports problems with upgrades, backups and snapshot restores, and containers that keep failing."""
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from engine.aggregates.backup import ALL_PROJECTS, BackupState
 from engine.aggregates.container.restart import has_policy
 from engine.aggregates.timer import UPGRADES
 from engine.aggregates.values.condition import Condition, Severity
-from engine.aggregates.values.container.compose import project_of
 from engine.eventlog.store import StateStore
 from engine.lib import shell
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.duration import human_duration
 from engine.operations.upgrade.observer import ProjectObserver
 from engine.planning.container.status import is_stopped
+from engine.planning.project.backup_scopes import backup_scopes
 from engine.planning.snapshot import failure_of_restore
 from engine.planning.upgrade.messages import listed
 from engine.planning.upgrade.targets import has_containers
@@ -51,47 +51,54 @@ def upgrades(views: Views) -> Iterator[Condition]:
 
 
 def backups(store: StateStore) -> Iterator[Condition]:
-    """Report each Compose project whose last backup has failed or lacks data, or whose next backup is overdue.
+    """Report each project whose last backup has failed or lacks data, or whose next backup is overdue.
 
-    Only a failure is reported for a project without containers.
+    Only a failure and a new group are reported for a project that is gone.
     """
     now_ns = store.clock.now_ns()
-    for state in store.views.backups:
-        project = state.project
-        if project == ALL_PROJECTS:
-            yield from _all_backups(state, store.views, now_ns)
-            continue
-        causes = [f"the last backup of {project} has failed: {state.failure}"] if state.failure else []
-        remedy = "The next `docker backup` that succeeds ends this warning."
-        is_deployed = bool(store.views.containers.of_scope(f"project/{project}"))
-        if not is_deployed:
-            remedy += shell.message(t" If the project is gone, run `docker backup reset {project}`.")
-        if state.undecided and is_deployed and not state.failure:
-            causes.append(f"the last backup of {project} lacks {'; and '.join(state.undecided)}")
-            remedy = "The next `docker backup` after that ends this warning."
-        if state.is_overdue(now_ns) and is_deployed:
-            age = human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
-            causes.insert(0, f"no backup of {project} has succeeded for {age}")
-            remedy = shell.message(t"Check its timer. {remedy} If none is wanted, run `docker backup reset {project}`.")
+    states = [s for s in store.views.backups if s.failure or s.undecided or s.group.lost or s.is_overdue(now_ns)]
+    projects = backup_scopes(store.views, now_ns) if states else {}
+    for state in states:
+        if state.project == ALL_PROJECTS:
+            causes, remedy = _about_all_backups(state, projects, now_ns)
+        else:
+            causes, remedy = _about_backups(state, now_ns, is_deployed=state.project in projects)
         if causes:
             cause = "; ".join(causes)
-            yield Condition(kind="backup", subject=project, severity=Severity.WARNING, cause=cause, remedy=remedy)
+            yield Condition(kind="backup", subject=state.project, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
-def _all_backups(state: BackupState, views: Views, now_ns: int) -> Iterator[Condition]:
-    """Report one problem for all projects if `docker backup --all` itself has failed, or is overdue."""
+def _about_backups(state: BackupState, now_ns: int, *, is_deployed: bool) -> tuple[list[str], str]:
+    project = state.project
+    reset = shell.command(t"docker backup reset {project}")
+    causes = [f"the last backup of {project} has failed: {state.failure}"] if state.failure else []
+    remedy = "The next `docker backup` that succeeds ends this warning."
+    if not is_deployed:
+        remedy += f" If the project is gone, run `{reset}`."
+    if state.undecided and is_deployed and not state.failure:
+        causes.append(f"the last backup of {project} lacks {'; and '.join(state.undecided)}")
+        remedy = "The next `docker backup` after that ends this warning."
+    if lost := listed(source.name for source in state.group.lost):
+        causes.append(f"only former backups of {project} have the earlier data of {lost}")
+        remedy = f"Those are kept. This ends when a backup has that data again, or with `{reset}`."
+    if state.is_overdue(now_ns) and is_deployed:
+        causes.insert(0, f"no backup of {project} has succeeded for {_age(state, now_ns)}")
+        remedy = f"Check its timer. {remedy} If none is wanted, run `{reset}`."
+    return causes, remedy
+
+
+def _about_all_backups(state: BackupState, projects: Collection[str], now_ns: int) -> tuple[list[str], str]:
     causes = [f"`docker backup --all` has failed: {state.failure}"] if state.failure else []
     remedy = "The next `docker backup --all` that takes all projects ends this warning."
-    projects = (
-        {project_of(found.config.labels) for found in views.containers} - {""} if state.is_overdue(now_ns) else ()
-    )
-    if projects:
-        age = human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
+    if projects and state.is_overdue(now_ns):
+        age = _age(state, now_ns)
         causes.insert(0, f"`docker backup --all` has not finished for {age}, and should save {listed(projects)}")
         remedy = f"Check its timer. {remedy} If none is wanted, run `docker backup reset --all`."
-    if causes:
-        cause = "; ".join(causes)
-        yield Condition(kind="backup", subject=ALL_PROJECTS, severity=Severity.WARNING, cause=cause, remedy=remedy)
+    return causes, remedy
+
+
+def _age(state: BackupState, now_ns: int) -> str:
+    return human_duration(now_ns - (state.succeeded_at or state.watched_since)).lower()
 
 
 def failing_containers(store: StateStore, observer: ProjectObserver) -> Iterator[Condition]:

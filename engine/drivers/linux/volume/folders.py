@@ -12,7 +12,7 @@ from pathlib import PurePath
 from engine.aggregates.values.volume.folders import Folder, SingleFile, is_within, overlap
 from engine.aggregates.values.volume.path_info import PathInfo, Zone
 from engine.drivers.linux import libc, mountinfo
-from engine.drivers.linux.host.user_paths import mount_points, trigger_automount
+from engine.drivers.linux.host.user_paths import file_system_type, mount_points, trigger_automount
 from engine.drivers.linux.supervisor.kernel import open_without_links
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd, exists, is_file
@@ -28,6 +28,7 @@ _SYSTEM_TREES = """
     /var/spool/cron
 """.split()
 """Refused with all that is below and above them."""
+_WITH_LASTING_INODES = ("bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "jfs", "xfs", "zfs")
 _REMOVABLE_DISKS = "/run/media"
 _SYSTEM_DIRECTORIES = [
     _REMOVABLE_DISKS,
@@ -149,6 +150,18 @@ def identity_of(directory: str) -> str:
     """Return a value that tells a directory from a later one at the same path, also after a reboot."""
     identity = libc.identity_of(directory)
     return f"{identity} on {_file_system(directory, os.lstat(directory).st_dev)}" if identity.isdigit() else identity
+
+
+def lasting_identity_of(path: str) -> str:
+    """Like `identity_of`, but return the path if inode numbers may change, as with FUSE, FAT or a tmpfs.
+
+    That also holds for a single file, because editors replace it.
+    """
+    return (
+        identity_of(path)
+        if stat.S_ISDIR(os.lstat(path).st_mode) and file_system_type(path) in _WITH_LASTING_INODES
+        else path
+    )
 
 
 def _file_system(path: str, device: int) -> str:

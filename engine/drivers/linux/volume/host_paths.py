@@ -28,8 +28,8 @@ class LinuxHostPaths:
     def __init__(self, owner: tuple[int, int] | None) -> None:
         self._owner = owner
 
-    async def ensure(self, path: str, *, create: bool) -> bool:
-        return await user_paths.access(path, partial(self._ensure, path, create=create))
+    async def ensure(self, path: str, *, create: bool) -> None:
+        await user_paths.access(path, partial(self._ensure, path, create=create))
 
     async def resolve(self, path: str) -> ResolvedPath:
         return await user_paths.resolve(path)
@@ -46,11 +46,11 @@ class LinuxHostPaths:
     async def used_by_docker(self, service: str, folders: Collection[str]) -> DockerUse | None:
         return await docker_containers.find_use(service, folders)
 
-    def _ensure(self, path: str, *, create: bool) -> bool:
+    def _ensure(self, path: str, *, create: bool) -> None:
         problem = _problem_of_source(path)
         if not problem:
             _mount_if_idle(path)
-            return os.path.isdir(path)
+            return
         if not create:
             message = f'invalid mount config for type "bind": {problem}'
             raise DriverError("bind", message, kind=ErrorKind.INVALID, retriable=True)
@@ -62,7 +62,6 @@ class LinuxHostPaths:
             raise _mkdir_failed(path, errno.ENAMETOOLONG) from error
         except ValueError as error:  # a zero byte
             raise _mkdir_failed(path, errno.EINVAL) from error
-        return True
 
     async def owner(self, path: str) -> tuple[int, int]:
         return await user_paths.access(path, partial(_owner_of, path))

@@ -64,8 +64,8 @@ from engine.drivers.linux.volume.folders import (
     TREES_WITHOUT_DATA,
     examine,
     find_folder,
-    identity_of,
     is_empty,
+    lasting_identity_of,
     make_folder,
 )
 from engine.drivers.linux.volume.local import make_directories
@@ -135,7 +135,7 @@ class LinuxSnapshotFiles:
 
     async def identity_of(self, real_path: str) -> str:
         with as_driver_error("cannot examine a bind"):
-            return await user_paths.access(real_path, functools.partial(identity_of, real_path))
+            return await user_paths.access(real_path, functools.partial(lasting_identity_of, real_path))
 
     async def copy_sizes(self, sources: Mapping[Data, Sequence[str]]) -> Mapping[Data, CopySize]:
         paths = {data: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}

@@ -23,7 +23,6 @@ from engine.lib import shell
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.planning.container.lost_binds import awaited_binds, check_bind, unrecorded_mounts
-from engine.planning.project.missing_folders import reports_if_missing
 from engine.planning.project.redirects import bind_source, find_redirect, last_resolved, writers_of_host
 from engine.planning.snapshot import sources_of
 from engine.planning.volume import mount_options
@@ -113,22 +112,16 @@ class ContainerStorage:
         for source, earlier in awaited_binds(state).items():
             if (now := resolved_binds.get(source)) is not None:
                 check_bind(source, earlier, now, await self._paths.content(now.real_path))
-        folders = set()
         for point in state.mounts:
             if point.type == "volume":
                 await self.mounts.mount(VolumeName(point.name))
-                folders.add(bind_source(point, self._store.views))
             elif point.type == "bind":
-                await self._report_missing_folders(state, point, resolved_binds, correlation)
-                if await self._ensure_bind(state, point, correlation):
-                    folders.add(point.source)
+                await self._ensure_bind(state, point, correlation)
                 if is_propagation_requested(point, state.host):
                     await self._paths.check_propagation(point.source, point.propagation)
             elif point.layers:
                 await self.unpack_image(point.layers)
         await self._check_not_used_by_docker(state)
-        for source in folders & resolved_binds.keys():
-            resolved_binds[source] = replace(resolved_binds[source], is_folder=True)
         points = (_at_real_path(point, resolved_binds) for point in state.mounts)
         return PreparedMounts(self.sources(points), resolved_binds)
 
@@ -140,39 +133,20 @@ class ContainerStorage:
                 report = ReportBindMounts(container_id=state.container_id, run=state.run, mount_points=found)
                 await self._store.report_with_retry(NAME, state.container_id, report)
 
-    async def _report_missing_folders(
-        self, state: ContainerState, point: MountPoint, resolved_binds: Mapping[str, ResolvedPath], correlation: str
-    ) -> None:
-        """Record the empty folders that preparing a bind will put in place of those of backups, before it does so.
-
-        That is a fact about the project, because its containers may be replaced before the next backup.
-        """
-        if not point.create_source or point.is_task_file:
-            return
-        real_path = resolved_binds[point.source].real_path
-        for report in list(reports_if_missing(state, point, real_path, self._store.views.backups)):
-            try:
-                await self._paths.ensure(report.path, create=False)
-            except DriverError as error:
-                if error.kind is not ErrorKind.INVALID:
-                    raise
-                await self._store.report_with_retry(NAME, correlation, report)
-
-    async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> bool:
-        """Create a missing source as Docker does, and return whether the source is a folder.
+    async def _ensure_bind(self, state: ContainerState, point: MountPoint, correlation: str) -> None:
+        """Create a missing source as Docker does.
 
         The creation is recorded if an earlier run could have written data there.
         """
         may_have_data = point.create_source and point.rw and state.has_been_started
         try:
-            return await self._paths.ensure(point.source, create=point.create_source and not may_have_data)
+            await self._paths.ensure(point.source, create=point.create_source and not may_have_data)
         except DriverError as error:
             if not may_have_data or error.kind is not ErrorKind.INVALID:
                 raise
             await self._paths.ensure(point.source, create=True)
             report = ReportBindRecreated(container_id=state.container_id, run=state.run, source=point.source)
             await self._store.report_with_retry(NAME, correlation, report)
-            return True
 
     async def resolve_binds(
         self, state: ContainerState, is_removed: Callable[[str], bool] = lambda _: False
@@ -240,13 +214,12 @@ class ContainerStorage:
         `docker cp` needs them to access the files of a stopped container.
         """
         await wait_for_restored_volumes(self._store, state)
-        resolved_binds = await self.resolve_binds(state)
+        await self.resolve_binds(state)
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:
                 await self.mounts.directories.create(volume)
             elif point.type == "bind":
-                await self._report_missing_folders(state, point, resolved_binds, self._store.entropy.hex_id())
                 await self._paths.ensure(point.source, create=point.create_source)
             elif point.layers:
                 await self.unpack_image(point.layers)

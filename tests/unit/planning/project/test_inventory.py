@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -12,16 +12,21 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from engine.aggregates.values.container.config import HostConfig, RestartPolicy
 from engine.aggregates.values.volume.path_info import Zone
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.volume.folders import examine
 from engine.formats.project.inventory import Category, Inventory, Kind, Method, Mount, Obstacle, Purpose
 from engine.formats.project.listing import describe
 from engine.operations.project.survey import ProjectSurveyor, SurveyRequest
+from engine.planning.project.backup_scopes import backup_scopes, left_out
 from engine.planning.project.inventory import ProjectFacts, SourceFacts, classify
 from engine.planning.project.refusals import undecided
-from engine.planning.project.services import WantedMount, WantedService
+from engine.projections.views import Views
+from tests.unit.planning.data.objects import EXITED, container, mount, put, service, volume
 
+DAY_NS = 86_400 * 10**9
+NOW_NS = 10 * DAY_NS
 FOLDERS = ("shop", "shop/data", "shop/data/media", "shop/data/media/index", "shop/data-2", "disk", "disk/photos")
 LINKS = {"DATA": "shop/data", "shop/data/photos": "disk/photos", "disk/back": "shop/data/media", "conf": "disk/file"}
 SOURCES = (*FOLDERS, *LINKS, "DATA/media", "DATA/photos", "shop/file", "shop/data/file", "disk/back/index", "missing")
@@ -38,13 +43,15 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
-def inventory_of(request: SurveyRequest) -> Inventory:
-    """Survey real folders for a project that has a Compose file and no containers, and decode it as a client does."""
-    views = Mock(containers=MagicMock(**{"of_scope.return_value": []}), volumes=MagicMock(), kept=MagicMock())
+def inventory_of(request: SurveyRequest, views: Views) -> Inventory:
+    """Survey real folders, and decode the inventory as a client does."""
     files = AsyncMock()
     files.examine.side_effect = lambda path, real_path: examine(path, real_path, ["/engine"], "/engine/volumes")
     files.paths_without_data.return_value = ()
-    surveyor = ProjectSurveyor(Mock(views=views), Mock(), Mock(), files, Mock(resolve=user_paths.resolve), Mock())
+    store = Mock(views=views, clock=Mock(now_ns=lambda: NOW_NS))
+    without_companions = AsyncMock(**{"find_companion.return_value": "", "find_journal.return_value": ""})
+    paths = Mock(resolve=user_paths.resolve)
+    surveyor = ProjectSurveyor(store, Mock(), without_companions, files, paths, without_companions)
     inventory = trio.run(surveyor.survey, request).inventory
     return msgspec.json.decode(msgspec.json.encode(inventory), type=Inventory)
 
@@ -66,17 +73,14 @@ def copies_of(inventory: Inventory, file: Path) -> Iterator[Method]:
 def test_each_file_is_saved_once_or_named(
     host: Path, mounts: Sequence[tuple[str, bool, str]], purpose: Purpose, data: st.DataObject
 ) -> None:
-    services = {
-        f"service{number}": WantedService(
-            mounts={"/mount": WantedMount(source=str(host / source), is_writable=is_writable)},
-            labels={"ishmael.snapshot": "-/mount"} if sign else {},
-        )
-        for number, (source, is_writable, sign) in enumerate(mounts)
-    }
+    views = Views.empty(Mock())
+    for number, (source, is_writable, sign) in enumerate(mounts):
+        labels = service(f"service{number}") | ({"ishmael.snapshot": "-/data"} if sign else {})
+        put(views, container(f"app{number}", labels, mounts=(mount(str(host / source), rw=is_writable),)))
     is_backup = purpose is Purpose.BACKUP
     sources = [str(host / source) for source, _, _ in mounts]
     excluded = data.draw(st.lists(st.sampled_from(sources), max_size=2)) if sources and is_backup else []
-    inventory = inventory_of(SurveyRequest("shop", purpose, services, (), str(host / "shop"), excluded))
+    inventory = inventory_of(SurveyRequest("shop", purpose, {}, (), str(host / "shop"), excluded), views)
     not_saved = "".join(line for line in describe(inventory) if line.startswith("Not saved: "))
     waived = [os.path.realpath(path) for path in (*excluded, *(host / source for source, _, sign in mounts if sign))]
 
@@ -92,6 +96,54 @@ def test_each_file_is_saved_once_or_named(
         if not copies and (is_writable or (is_backup and reaching)):
             innermost = max((place for place, _ in reaching), key=lambda place: len(place.parts))
             assert f" {innermost} (" in not_saved
+
+
+TASK = {"com.docker.swarm.task.id": "1", "com.docker.swarm.service.name": "bank_db"}
+KINDS = {
+    "service": ("shop", service("app"), {}),
+    "stopped service": ("shop", service("app"), EXITED),
+    "member": ("cloud", {"com.docker.compose.project": "cloud"}, {}),
+    "one-off": ("", service("app", oneoff="True"), {}),
+    "with a policy": ("container:{}", {}, {"host": HostConfig(restart_policy=RestartPolicy(name="always"))}),
+    "old": ("container:{}", {}, {"started_at": NOW_NS - DAY_NS}),
+    "young": ("", {}, {}),
+    "of a stack": ("stack:bank", TASK | {"com.docker.stack.namespace": "bank"}, {}),
+    "of a service": ("service:bank_db", TASK, {}),
+    "pod": ("", {"io.kubernetes.pod.uid": "1"}, {"started_at": 1}),
+}
+"""The project, the labels and the state of each kind of container."""
+VOLUMES = (
+    volume("plain"),
+    volume("of_shop", labels={"com.docker.compose.project": "shop"}),
+    volume("of_bank", labels={"com.docker.stack.namespace": "bank"}),
+    volume("share", options={"type": "nfs", "device": ":/share"}),
+    volume("a" * 64, anonymous=True),
+)
+USES = st.lists(st.tuples(st.sampled_from([*SOURCES, *(found.name for found in VOLUMES)]), st.booleans()), max_size=3)
+
+
+@given(containers=st.lists(st.tuples(st.sampled_from(list(KINDS)), USES), max_size=5))
+def test_each_volume_and_writable_bind_of_the_engine_is_saved_or_named(host: Path, containers: Any) -> None:
+    views = put(Views.empty(Mock()), *VOLUMES)
+    data, projects = {found.name for found in VOLUMES}, {}
+    for number, (kind, uses) in enumerate(containers):
+        project, labels, fields = KINDS[kind]
+        uses = [(str(host / source) if source in SOURCES else source, rw) for source, rw in uses]
+        points = tuple(mount(source, f"/{index}", rw=rw) for index, (source, rw) in enumerate(uses))
+        put(views, container(f"app{number}", labels, **{"started_at": NOW_NS - 1, "mounts": points, **fields}))
+        data.update(source for source, is_writable in uses if is_writable)
+        projects[f"app{number}"] = project.format(f"app{number}")
+
+    scopes = backup_scopes(views, NOW_NS)
+    found = {state.name: name for name, scope in scopes.items() for state in scope.containers}
+    assert found == {name: project for name, project in projects.items() if project}
+    inventories = [inventory_of(SurveyRequest(name, Purpose.BACKUP), views) for name in scopes]
+    named = left_out(scopes, views)
+    for source in data:
+        real_path = os.path.realpath(source) if source.startswith("/") else source
+        entries = [(one.entries[real_path], one.unsaved()) for one in inventories if real_path in one.entries]
+        assert source in named or any(entry.method is not Method.NONE or entry in unsaved for entry, unsaved in entries)
+    assert named.keys().isdisjoint(("plain", "of_shop", "of_bank"))
 
 
 @pytest.mark.parametrize(
