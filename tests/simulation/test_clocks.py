@@ -112,6 +112,17 @@ def test_the_start_period_of_a_health_check_is_as_long_as_it_was_asked_for(
     play(tmp_path, story)
 
 
+def test_a_start_interval_ends_with_the_start_period(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        health = {"Test": ["CMD", *FAILS.words], "StartPeriod": 2 * 10**9, "StartInterval": 60 * 10**9, "Retries": 1}
+        body = {"Image": IMAGE, "Cmd": Behaviour().words, "Healthcheck": health}
+        await world.ask("POST", "/containers/create?name=web", body, status=201)
+        await world.ask("POST", "/containers/web/start", status=204)
+        assert 1 < await until(lambda: world.state("web").health.status is HealthStatus.UNHEALTHY, 90) < 5
+
+    play(tmp_path, story)
+
+
 @pytest.mark.slow
 @jumps
 def test_a_long_run_resets_the_restart_backoff_and_a_short_one_does_not(

@@ -150,6 +150,8 @@ def probe_command(state: ContainerState) -> tuple[str, ...]:
         case ("CMD-SHELL", line, *_):
             shell = state.config.shell or ("/bin/sh", "-c")
             return (*shell, line)
+        case ("CMD" | "CMD-SHELL",):
+            return ("",)  # This cannot be started, so the container becomes unhealthy instead of starting forever.
         case _:
             return ()
 
@@ -268,8 +270,10 @@ class HealthReactor:
     def _interval_s(self, state: ContainerState, started_at: float) -> float:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
         timing = schedule(state.config.healthcheck)
-        is_starting = _in_start_period(started_at, timing) and state.health.status is HealthStatus.STARTING
-        return timing.start_interval_s if is_starting else timing.interval_s
+        remaining_s = started_at + timing.start_period_s - trio.current_time()
+        if remaining_s > 0 and state.health.status is HealthStatus.STARTING:
+            return min(timing.start_interval_s, remaining_s)
+        return timing.interval_s
 
     async def _probe(self, state: ContainerState, history: _ProbeHistory, started_at: float) -> None:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"

@@ -31,6 +31,8 @@ def test_unset_times_are_dockers_defaults() -> None:
     [
         (("CMD", "curl", "-f", "x"), ("curl", "-f", "x")),
         (("CMD-SHELL", "curl -f x || exit 1"), ("/bin/sh", "-c", "curl -f x || exit 1")),
+        (("CMD",), ("",)),
+        (("CMD-SHELL",), ("",)),
         (("NONE",), ()),
         ((), ()),
     ],
