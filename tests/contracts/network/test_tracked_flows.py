@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.linux.network.netlink import conntrack, transport
 from tests.support.network.netns import own_network_namespace, tracked_flows
 
@@ -62,3 +63,18 @@ def test_a_tcp_connection_to_the_same_port_stays_tracked() -> None:
         with socket.create_server(("127.0.0.1", 53)), socket.create_connection(("127.0.0.1", 53)):
             conntrack.forget_flows(netfilter, [53])
             assert tracked_flows() == {("127.0.0.1", "127.0.0.1", 53)}
+
+
+@pytest.mark.parametrize(
+    ("host_ip", "left"), [("127.0.0.2", {"127.0.0.3", "::1"}), ("::1", {"127.0.0.2", "127.0.0.3"}), ("0.0.0.0", set())]
+)
+def test_a_udp_port_on_one_address_loses_only_the_flows_to_that_address(host_ip: str, left: set[str]) -> None:
+    with own_network_namespace(), transport.open_socket(transport.NETFILTER) as netfilter:
+        subprocess.run(["nft", TRACKING], check=True)
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
+            for address in ("::ffff:127.0.0.2", "::ffff:127.0.0.3", "::1"):
+                sock.sendto(b"", (address, 53))
+        port = PublishedPort(host_ip=host_ip, host_port=53, container_port=53, protocol="udp")
+        conntrack.forget_udp(netfilter, [port])
+        flows = tracked_flows() | tracked_flows(socket.AF_INET6)
+    assert {destination for _, destination, number in flows if number == 53} == left

@@ -37,8 +37,28 @@ _FLOWS_MAX = 10_000
 
 
 def forget_udp(netfilter: socket.socket, ports: Iterable[PublishedPort]) -> None:
-    """Delete the tracked flows to the host ports of published UDP ports, of both families. Idempotent."""
-    forget_flows(netfilter, {port.host_port for port in ports if port.protocol == "udp"})
+    """Delete the tracked flows to the host ports of published UDP ports. Idempotent.
+
+    A port that is published on one address loses only the flows to that address, because another container may have
+    the same port on another one.
+    """
+    on_all_addresses: set[int] = set()
+    destinations: set[tuple[str, int]] = set()
+    for port in ports:
+        if port.protocol != "udp":
+            continue
+        address = ipaddress.ip_address(port.host_ip or 0)
+        if address.is_unspecified:
+            on_all_addresses.add(port.host_port)
+        else:
+            destinations.add((str(address), port.host_port))
+    forget_flows(netfilter, on_all_addresses)
+    if destinations:
+        forget_misdirected(
+            {number for _, number in destinations},
+            lambda address, number, _: (address, number) in destinations,
+            suspects={address for address, _ in destinations},
+        )
 
 
 def forget_flows(netfilter: socket.socket, ports: Collection[int]) -> None:
