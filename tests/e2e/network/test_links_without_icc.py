@@ -85,3 +85,22 @@ def test_rules_of_a_container_that_ended_while_the_engine_was_away_are_cleared(e
     engine.start()
     engine.wait_for(lambda: not engine.json("/containers/web/json")["State"]["Running"])
     assert 'iifname "veth' not in rules(engine)
+
+
+@pytest.mark.parametrize("filters_bridges", [0, 1])
+def test_a_neighbour_reaches_a_published_port_only_at_the_hosts_address(engine: Engine, filters_bridges: int) -> None:
+    """With br_netfilter the packets stay on the bridge. A kernel without it has no such setting."""
+    setting = "net.bridge.bridge-nf-call-iptables"
+    before = engine.in_namespace("sysctl", "-n", setting, check=False).stdout.strip()
+    engine.in_namespace("sysctl", "-e", f"{setting}={filters_bridges}")
+    try:
+        db = serve(engine, "db", "-p", "8080:80")
+        web = serve(engine, "web")
+        host = engine.json("/containers/web/json")["NetworkSettings"]["Networks"]["bridge"]["Gateway"]
+        assert reaches(engine, "web", host, 8080)
+        assert reaches(engine, "db", host, 8080)
+        assert not reaches(engine, "web", db, 80)
+        assert not reaches(engine, "db", web, 80)
+        engine.cli("rm", "-f", "db")
+    finally:
+        engine.in_namespace("sysctl", "-e", f"{setting}={before}")

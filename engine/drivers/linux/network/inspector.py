@@ -16,7 +16,7 @@ from engine.aggregates.values.network import drivers
 from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network import marks
-from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, icc_of, rules_of
+from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, rules_of
 from engine.drivers.linux.network.egress.rules import FAMILIES
 from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
 from engine.drivers.linux.network.firewall import host_firewall, reinjection
@@ -24,11 +24,18 @@ from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
 from engine.drivers.linux.network.kernel import Kernel
+from engine.drivers.linux.network.namespaces import filters_bridges
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, MESH_TABLE
 from engine.drivers.linux.network.route_table import RouteTable
-from engine.drivers.linux.network.sandbox.joining import is_bridged, publications_of, reattach_requests, veth_name
+from engine.drivers.linux.network.sandbox.joining import (
+    is_bridged,
+    needs_opening,
+    publications_of,
+    reattach_requests,
+    veth_name,
+)
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.lib.errors import DriverError, ErrorKind
 
@@ -202,10 +209,11 @@ class LinuxNetworkInspector:
             if is_unknown and VETH.fullmatch(link.name):
                 differences.append(_difference(VETH_PAIR, Deviation.STRAY, link.name))
         linkers = self._kernel.firewall.linkers()
+        is_filtered = filters_bridges()
         for endpoint in _bridged_endpoints(ledger):
             name = veth_name(endpoint.join.endpoint.endpoint_id)
-            needs_opening = endpoint.join.openings and not icc_of(endpoint.join.network)
-            if needs_opening and self._kernel.options.firewall and name not in linkers:
+            is_needed = needs_opening(endpoint.join, filters_bridges=is_filtered)
+            if is_needed and self._kernel.options.firewall and name not in linkers:
                 differences.append(_difference(OPENING, Deviation.MISSING, name, endpoint.container_id))
         return differences + [
             _difference(OPENING, Deviation.STRAY, veth) for veth in linkers if veth not in leased_veths
@@ -260,8 +268,7 @@ class LinuxNetworkInspector:
         )
         if difference.deviation is Deviation.WRONG:
             await self._kernel.links.call(lambda: self._attach(endpoint))
-            if endpoint.join.openings:
-                await self._sandboxes.open_between(endpoint.join)
+            await self._sandboxes.open_if_needed(endpoint.join)
             return
         # The container's end disappeared together with the host's end, so a new pair replaces it.
         await self._sandboxes.rejoin(endpoint.container_id, endpoint.pid, endpoint.join)

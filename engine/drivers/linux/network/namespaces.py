@@ -226,6 +226,13 @@ def ensure_sysctls(sysctls: Mapping[str, str]) -> None:
     write_sysctls(wrong)
 
 
+def filters_bridges() -> bool:
+    """Return whether br_netfilter passes bridged packets through the IPv4 rules of the calling thread's namespace."""
+    with contextlib.suppress(FileNotFoundError), open(sysctl_path("net.bridge.bridge-nf-call-iptables")) as file:
+        return file.read().strip() == "1"
+    return False
+
+
 class SandboxPool:
     """`size` prepared sandboxes, refilled in the background."""
 

@@ -10,6 +10,10 @@ With br_netfilter, the rules for routed packets see accepted frames next, and ca
 are routed back to the same bridge. A mark shows that they were checked. It is removed when the packet enters a network
 namespace, so no container sees or forges it.
 
+br_netfilter also keeps a packet on the bridge if DNAT has sent it to a neighbour's published port. So a container with
+published ports is a linker too, without links. Such a frame was addressed to the host, unlike any other that the bridge
+forwards, and the rules for routed packets judge it next.
+
 Known limit: a linker's port cannot be reached through another program's port of the bridge (as with moby).
 """
 
@@ -23,6 +27,7 @@ add set bridge {TABLE} linkers {{ type ifname; }}
 add map bridge {TABLE} links {{ type ifname : verdict; }}
 add chain bridge {TABLE} forward {{ type filter hook forward priority filter; }}
 flush chain bridge {TABLE} forward
+add rule bridge {TABLE} forward meta pkttype host accept
 add rule bridge {TABLE} forward iifname vmap @links
 add rule bridge {TABLE} forward oifname vmap @links
 add rule bridge {TABLE} forward iifname @linkers drop

@@ -11,7 +11,6 @@ import ipaddress
 import socket
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 
 import trio
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -26,6 +25,7 @@ from engine.drivers.interfaces.swarm import VipUpdate
 from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.firewall.ruleset import MESH_LINK
 from engine.drivers.linux.network.kernel import Kernel
+from engine.drivers.linux.network.namespaces import filters_bridges
 from engine.drivers.linux.network.netlink import conntrack, links, transport
 from engine.drivers.linux.network.overlay import mesh_ipv6, reply_filter, rules, virtual_ips
 from engine.drivers.linux.network.overlay.path_probes import PathProbes
@@ -49,7 +49,6 @@ _IPV6_MTU_MIN = 1280
 _MARKED = [("FRA_FWMARK", rules.MESH_MARK), ("FRA_FWMASK", 0xFFFF0000)]
 _LOOPBACK = "127.0.0.1"
 _TUNNEL = "vx-"
-_FILTERS_BRIDGES = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
 class LinuxOverlays:
@@ -370,7 +369,7 @@ class LinuxOverlays:
         # With br_netfilter a container's connection to a published port stays on the gateway bridge, whose ports are
         # isolated. The forward chain then sees all of the bridge's packets, and lets only such connections pass.
         veths = {veth_name(endpoint.endpoint_id) for port in ports for endpoint, _ in port.local}
-        if _FILTERS_BRIDGES.exists() and _FILTERS_BRIDGES.read_text().strip() == "1":
+        if filters_bridges():
             opened = [links.set_bridge_port(veth, isolated=False, hairpin=True) for veth in veths - self._hairpins]
             transact_unless(self._kernel.route, opened, errno.ENODEV)
             self._hairpins = veths

@@ -6,7 +6,7 @@ Does not know: sockets, threads, and what already exists (sandboxes.py, inspecto
 import ipaddress
 
 from engine.aggregates.values.network.bridge_options import ROUTED
-from engine.aggregates.values.network.drivers import BRIDGED
+from engine.aggregates.values.network.drivers import BRIDGED, GATEWAY_NETWORK
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.network.bridge import gateway_mode, icc_of, mtu_of, trusted_interfaces
@@ -45,6 +45,15 @@ def bridge_port_requests(join: Join) -> list[bytes]:
     # With br_netfilter, a container that connects to its own published port gets the reply on the bridge, through the
     # port of its request: the packet never reaches the IP layer.
     return [links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=bool(join.ports), isolated=isolated)]
+
+
+def needs_opening(join: Join, *, filters_bridges: bool) -> bool:
+    """Whether the endpoint's bridge port gets the rules of link_rules.py in place of the kernel's isolation.
+
+    The routing mesh opens the ports of the gateway network itself (overlays.py).
+    """
+    is_published = filters_bridges and bool(join.ports) and join.network.name != GATEWAY_NETWORK
+    return is_bridged(join) and not icc_of(join.network) and (bool(join.openings) or is_published)
 
 
 def is_bridged(join: Join) -> bool:

@@ -8,6 +8,7 @@ A start passes a single job to the link thread: veth pairs, their configuration 
 
 import contextlib
 import errno
+import logging
 import os
 import socket
 from collections.abc import Iterable, Mapping, Sequence
@@ -43,6 +44,7 @@ from engine.drivers.linux.network.sandbox.joining import (
     is_bridged,
     is_routed,
     link_settings_request,
+    needs_opening,
     publications_of,
     target_of,
     veth_name,
@@ -51,6 +53,8 @@ from engine.drivers.linux.network.sandbox.joining import (
 from engine.drivers.linux.supervisor import remedies
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd
+
+logger = logging.getLogger(__name__)
 
 _ABANDONED_MAX = 4096
 
@@ -275,6 +279,11 @@ class LinuxSandboxes:
         if self._icc_disabled(join):
             await self._kernel.links.call(lambda: self._open_between(join))
 
+    async def open_if_needed(self, join: Join) -> None:
+        """Like `open_between`, but only for an endpoint whose links or published ports need it."""
+        if self._icc_disabled(join):
+            await self._kernel.links.call(lambda: self._open_if_needed(join))
+
     async def adopt(self, container_id: ContainerID, pid: int, joins: Sequence[Join]) -> None:
         """Bind the ports of a running container again after an engine restart, and restore missing firewall elements.
 
@@ -285,8 +294,7 @@ class LinuxSandboxes:
         if publications := self._publications(*linked):
             await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
         for join in linked:
-            if join.openings:
-                await self.open_between(join)
+            await self.open_if_needed(join)
             if is_bridged(join) and not self._kernel.options.filters_ipv6:
                 await self._kernel.links.call(partial(_disable_host_ipv6, join))
             self._kernel.network_names[join.network.network_id] = join.network.name
@@ -379,8 +387,7 @@ class LinuxSandboxes:
                 elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
                     _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
             for join in joins:
-                if join.openings and self._icc_disabled(join):
-                    self._open_between(join)
+                self._open_if_needed(join)
             self._kernel.firewall.publish(self._publications(*joins))
         except (OSError, DriverError) as error:
             for index in host_links:
@@ -448,6 +455,7 @@ class LinuxSandboxes:
         hairpin = links.set_bridge_port(veth_name(join.endpoint.endpoint_id), hairpin=bool(join.ports))
         try:
             transport.transact(self._kernel.route, [hairpin])
+            self._open_if_needed(join)
             self._kernel.firewall.publish(self._publications(join))
         except OSError as error:
             raise _join_failed(error) from error
@@ -475,6 +483,17 @@ class LinuxSandboxes:
 
     def _icc_disabled(self, join: Join) -> bool:
         return is_bridged(join) and self._kernel.options.firewall and not icc_of(join.network)
+
+    def _open_if_needed(self, join: Join) -> None:
+        if not (self._icc_disabled(join) and needs_opening(join, filters_bridges=namespaces.filters_bridges())):
+            return
+        try:
+            self._open_between(join)
+        except DriverError as error:
+            if join.openings:
+                raise
+            # The kernel may lack nftables for bridges. All other clients still reach the published ports.
+            logger.warning("the neighbours of %s cannot reach its published ports: %s", join.endpoint_name, error)
 
     def _open_between(self, join: Join) -> None:
         veth = veth_name(join.endpoint.endpoint_id)
