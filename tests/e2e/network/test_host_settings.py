@@ -119,6 +119,11 @@ def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
     def seen(network: str) -> str:
         return engine.out("run", "--rm", "--network", network, "busybox", "cat", "/etc/resolv.conf")
 
+    with standing_in(engine.name), socket.socket(type=socket.SOCK_DGRAM) as name_server:
+        name_server.bind(("127.0.0.1", 53))  # The host's programs ask this server if the file names none.
+        name_server.settimeout(60)
+        engine.cli("run", "-d", "--network", "own", "busybox", "nslookup", "intranet.example")
+        assert b"intranet" in name_server.recv(512)
     hosts_file.write_text("nameserver 192.0.2.7\n")
     assert "nameserver 192.0.2.7" in seen("bridge")
     hosts_file.write_text("nameserver 127.0.0.53\n")

@@ -8,6 +8,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.etc_files import (
+    LOOPBACK_SERVERS,
     NESTED_RESOLVER_ADDRESS,
     RESOLVER_ADDRESS,
     NameServers,
@@ -136,10 +137,14 @@ class DnsNames:
             return None
         of_host = self.host_resolv_conf(state, endpoints).nameservers
         own = {address for endpoint in endpoints for address in endpoint.addresses}
+        own |= await self._host_addresses_served_by(state)
+        current = state.name_servers.addresses if state.pid and state.name_servers else ()
+        if not of_host and not current and self.is_served(state, endpoints):
+            of_host = tuple(server for server in LOOPBACK_SERVERS if server not in own)
         return choose_name_servers(
             of_host,
-            own=own | await self._host_addresses_served_by(state),
-            current=state.name_servers.addresses if state.pid and state.name_servers else (),
+            own=own,
+            current=current,
             reaches_loopback=self._asks_from_host(state, endpoints),
             ipv6=any(endpoint.ipv6_address for endpoint in endpoints),
         )
@@ -157,7 +162,7 @@ class DnsNames:
         is_exposed = state.host.network_mode == "host" and f"{_DNS_PORT}/udp" in (state.config.exposed_ports or {})
         if is_exposed or addresses & _ALL_ADDRESSES:
             interfaces = await self._network_reader.interfaces(addressed_only=True)
-            addresses.update(("127.0.0.1", "::1"), *(interface.addresses for interface in interfaces))
+            addresses.update(LOOPBACK_SERVERS, *(interface.addresses for interface in interfaces))
         return addresses
 
     def _are_internal(self, endpoints: Sequence[Endpoint]) -> bool:

@@ -143,3 +143,8 @@ def test_the_users_ndots_stays_beside_the_embedded_resolver() -> None:
     text = etc_files.for_embedded_resolver(conf)
     assert directives(text) == ["nameserver 127.0.0.11", "options ndots:3"]
     assert "# Option ndots from: override\n" in text
+
+
+def test_the_root_is_no_search_domain() -> None:
+    assert etc_files.parse_resolv_conf("search .\n").search == ()
+    assert etc_files.parse_resolv_conf("search example.org .\n").search == ("example.org",)
