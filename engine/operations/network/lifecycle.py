@@ -175,7 +175,7 @@ class NetworkOperations:
         filters.validate(LIST_FILTERS)
         for kind in filters.get("type"):
             if kind not in ("custom", "builtin"):
-                raise Rejected(Reason.SYSTEM, f"invalid filter: 'type'='{kind}'")  # dockerd answers 500.
+                raise Rejected(Reason.INVALID, "invalid value for filter 'type': must be 'builtin' or 'custom'")
         dangling = filters.boolean("dangling", default=False) if filters.get("dangling") else None
         ids = NameMatcher(filters.get("id"), "id")
         swarm = await self.swarm_networks()

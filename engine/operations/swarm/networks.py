@@ -14,7 +14,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.swarm.interfaces import SwarmManager
 from engine.planning.network import config_networks, ipam
-from engine.planning.network.create import PREDEFINED_NAMES
+from engine.planning.network.create import PREDEFINED_NAMES, check_not_reserved
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.swarm.networks import NODE_NETWORKS, create_swarm_network, remove_swarm_network
 from engine.planning.swarm.orchestration.allocator import taken_addresses
@@ -61,6 +61,7 @@ class SwarmNetworks:
     async def create(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
         store = self._store
         local = store.views.networks.named(body.name)
+        check_not_reserved(body.name)
         if body.name in {*PREDEFINED_NAMES, GATEWAY_NETWORK}:
             raise Rejected(Reason.FORBIDDEN, f"{body.name} is a pre-defined network and cannot be created")
         if local is not None and not local.settings.of_swarm:

@@ -71,6 +71,7 @@ class NetworkPlanner:
         """Make the first checks of a request, such as that its name is free. Raises Rejected."""
         if not body.name.strip():
             raise Rejected(Reason.INVALID, "invalid network name: name is empty")
+        check_not_reserved(body.name)
         if body.name in PREDEFINED_NAMES:
             raise Rejected(Reason.FORBIDDEN, f"operation is not permitted on predefined {body.name} network ")
         if self._networks.named(body.name) is not None:
@@ -159,14 +160,27 @@ class NetworkPlanner:
         space = self.address_space(body.name)
         requested_gateways = {pool.gateway for pool in requested}
 
-        def has_gateway(six: bool) -> bool:
-            needed = needs_gateway(body.options or {}, 6 if six else 4, internal=body.internal)
-            return needed and driver.has_gateway(six=six)
+        options = body.options or {}
+        # The router of a physical network is rarely the first address of a range, but often the first of the subnet.
+        # An ipvlan network in a mode of layer 3 never contacts its gateway, so any address will do.
+        has_foreign_router = bool(driver.parent) and not options.get("ipvlan_mode", "").startswith("l3")
+
+        def has_gateway(pool: Pool) -> bool:
+            six = ":" in pool.subnet
+            if has_foreign_router and pool.ip_range:
+                return False
+            return needs_gateway(options, 6 if six else 4, internal=body.internal) and driver.has_gateway(six=six)
 
         return tuple(
-            pool if pool.gateway in requested_gateways or has_gateway(":" in pool.subnet) else replace(pool, gateway="")
+            pool if pool.gateway in requested_gateways or has_gateway(pool) else replace(pool, gateway="")
             for pool in subnets.choose_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6, space=space)
         )
+
+
+def check_not_reserved(name: str) -> None:
+    """Raise Rejected(FORBIDDEN) for a name that `--network` takes for the mode `container`."""
+    if name.partition(":")[0] == "container":
+        raise Rejected(Reason.FORBIDDEN, f'network name "{name}" is reserved and cannot be created')
 
 
 def taken_subnets(networks: Iterable[NetworkState]) -> tuple[str, ...]:

@@ -261,7 +261,7 @@ def _address_errors(network: NetworkState | None, config: EndpointIPAMConfig) ->
     # Static addresses are allowed only on a network with a subnet that contains them.
     for text in config.link_local_ips or ():
         if not parse_address(text).is_link_local or "%" in text:
-            yield f"invalid link local IP address: {text}"
+            yield f"invalid link-local IP address: {text}"
     for text, version in ((config.ipv4_address, 4), (config.ipv6_address, 6)):
         if not text:
             continue

@@ -67,7 +67,7 @@ def test_link_local_addresses_are_set_at_start_and_connect(engine: Engine) -> No
         ({"IPAMConfig": {"IPv4Address": "typo"}}, b"unable to parse IP"),
         ({"IPAMConfig": {"IPv4Address": "192.0.2.9"}}, b"no configured subnet contains IP address 192.0.2.9"),
         ({"IPAMConfig": {"IPv6Address": "::ffff:192.0.2.9"}}, b"invalid IPv6 address"),
-        ({"IPAMConfig": {"LinkLocalIPs": ["169.253.0.1"]}}, b"invalid link local IP address"),
+        ({"IPAMConfig": {"LinkLocalIPs": ["169.253.0.1"]}}, b"invalid link-local IP address"),
         ({"MacAddress": "typo"}, b"invalid MAC address"),
     ],
 )

@@ -155,3 +155,13 @@ def test_a_bridge_belongs_to_one_network(engine: Engine, name: str) -> None:
 def test_a_bridge_has_at_most_one_subnet_per_address_family(engine: Engine) -> None:
     body = {"Name": "two", "IPAM": {"Config": [{"Subnet": "10.93.0.0/24"}, {"Subnet": "10.94.0.0/24"}]}}
     assert ask(engine, "/networks/create", body) == (403, "bridge driver doesn't support multiple subnets")
+
+
+@pytest.mark.parametrize("name", ["container", "container:web"])
+def test_a_network_cannot_have_the_name_of_the_mode_container(engine: Engine, name: str) -> None:
+    status, body = engine.request("POST", "/networks/create", {"Name": name})
+    assert (status, b"is reserved" in body) == (403, True)
+
+
+def test_an_unknown_type_in_a_filter_is_a_bad_request(engine: Engine) -> None:
+    assert engine.request("GET", '/networks?filters={"type":["other"]}')[0] == 400

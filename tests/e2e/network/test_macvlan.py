@@ -291,3 +291,13 @@ def test_a_port_is_listed_only_while_a_bridge_has_the_default_route(engine: Engi
         engine.wait_for(lambda: outside.fetch(f"http://{HOST_ADDRESS}:8081/") == "page of web\n")
         engine.cli("rm", "-f", "web", "advised")
         engine.cli("network", "rm", "a-wire", "yard")
+
+
+def test_the_first_address_of_a_range_is_not_taken_for_the_router(engine: Engine) -> None:
+    with neighbour(engine):
+        wire = ("--subnet=198.51.100.0/24", "--ip-range=198.51.100.128/25", "--opt=parent=cable0")
+        engine.cli("network", "create", "-d", "macvlan", *wire, "wire")
+        assert "Gateway" not in engine.json("/networks/wire")["IPAM"]["Config"][0]
+        routes = engine.out("run", "--rm", "--network", "wire", "busybox", "ip", "route")
+        assert routes.split() == ["198.51.100.0/24", "dev", "eth0", "scope", "link", "src", "198.51.100.128"]
+        engine.cli("network", "rm", "wire")
