@@ -84,6 +84,14 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
         url = self.base + (self.api_path + path.removeprefix("/v2") if path.startswith("/v2/") else path)
         return f"{url}{'&' if '?' in url else '?'}ns={self.namespace}" if self.namespace else url
 
+    def repository(self, path: str) -> str:
+        """Return this host's own name for a repository, which its tokens need in their scope.
+
+        A mirror at `/v2/proxy` knows `library/alpine` as `proxy/library/alpine`.
+        """
+        requested = httpx.URL(self.url(f"/v2/{path}")).path
+        return requested.removeprefix("/v2/") if requested.startswith("/v2/") else path
+
 
 def endpoints(
     policy: RegistryPolicy, domain: str, accepts_insecure: Callable[[str], bool] | None = None
@@ -162,17 +170,18 @@ def load_certificates(context: ssl.SSLContext, policy: RegistryPolicy, host: str
         return
     if not with_clients:
         names = [name for name in names if name.endswith(".crt")]
-    try:
-        for name in names:
-            path = os.path.join(directory, name)
+    for name in names:
+        path = os.path.join(directory, name)
+        try:
             if name.endswith(".crt"):
                 context.load_verify_locations(cafile=path)
             elif name.endswith(".cert"):
                 _load_client_certificate(context, path, names)
             elif name.endswith(".key") and name[:-4] + ".cert" not in names:
                 raise _bad_certificates(f"missing client certificate {name[:-4]}.cert for key {name}")
-    except (OSError, ssl.SSLError) as error:
-        raise _bad_certificates(f"{directory}: {error}") from error
+        except OSError as error:
+            files = f"{path} or its key {name[:-5]}.key" if name.endswith(".cert") else path
+            raise _bad_certificates(f"{files}: {error}") from error
 
 
 def apply_settings(context: ssl.SSLContext, settings: TlsSettings) -> None:

@@ -4,6 +4,7 @@ Owns what reading and writing share: the endpoint that works, its challenge, tok
 are added to a request.
 """
 
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
@@ -28,7 +29,10 @@ from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, 
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy
 from engine.lib.concurrency.caches import Cache
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.printable import without_password
 from engine.lib.retries import WAIT_S_MAX, retried
+
+logger = logging.getLogger(__name__)
 
 READ, WRITE = "pull", "pull,push"
 SILENT_MIRROR_S = 120.0
@@ -64,6 +68,11 @@ class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
     expected: frozenset[int] = frozenset({200, 201, 202, 206})
     check: Callable[[httpx.Response, bytes], None] | None = None
     route: BlobRoute = msgspec.field(default_factory=BlobRoute)
+
+
+def _log_skipped(mirror: Endpoint, request: RegistryRequest, reason: str) -> None:
+    repository = f"{request.reference.domain}/{request.reference.path}"
+    logger.info("skipped the mirror %s for %s: %s", without_password(mirror.base), repository, without_password(reason))
 
 
 class Session:
@@ -110,6 +119,8 @@ class Session:
             )
         last = candidates[-1]
         silent = [endpoint for endpoint in candidates[:-1] if self._was_silent(endpoint)]
+        for endpoint in silent:
+            _log_skipped(endpoint, request, "an earlier request to it has timed out, so it is asked last")
         others = [endpoint for endpoint in candidates[:-1] if endpoint not in silent]
         try:
             return await self._ask_each(request, ask, [*others, last], last)
@@ -141,6 +152,8 @@ class Session:
             except (httpx.TransportError, DriverError) as error:
                 if isinstance(error, httpx.TimeoutException):
                     self._timed_out_at.add(endpoint.base, trio.current_time())
+                if endpoint.mirror:
+                    _log_skipped(endpoint, request, str(error) or type(error).__name__)
                 has_answered = isinstance(error, DriverError) or not endpoint.serves(error.request.url)
                 if (has_answered or refuses_login(error)) and not endpoint.mirror:
                     raise
@@ -210,8 +223,14 @@ class Session:
         """
         domain = request.reference.domain
         needed = "push" if request.actions != READ else "resolve" if request.by_tag else "pull"
-        capable = [endpoint for endpoint in await self.hosts.endpoints(domain) if needed in endpoint.capabilities]
-        capable = [endpoint for endpoint in capable if not (endpoint.mirror and endpoint.base in request.route.avoided)]
+        capable = []
+        for endpoint in await self.hosts.endpoints(domain):
+            if endpoint.mirror and endpoint.base in request.route.avoided:
+                _log_skipped(endpoint, request, "an earlier download of this blob from it has failed")
+            elif needed in endpoint.capabilities:
+                capable.append(endpoint)
+            elif endpoint.mirror and needed != "push":
+                _log_skipped(endpoint, request, f"it lacks the capability {needed}")
         if not capable:
             raise DriverError(
                 request.operation, f"no host of {domain} has the capability {needed}", kind=ErrorKind.INVALID
@@ -229,7 +248,7 @@ class Session:
         user = request.credentials or Credentials()
         credentials = None if endpoint.mirror else user.secret  # a mirror must not receive the registry's credentials
         headers = {**user.meta, **request.headers}
-        scope = " ".join((f"repository:{request.reference.path}:{request.actions}", *request.also))
+        scope = " ".join((f"repository:{endpoint.repository(request.reference.path)}:{request.actions}", *request.also))
         offered = self._challenges.get(endpoint.base) or ()
         if (
             credentials is None

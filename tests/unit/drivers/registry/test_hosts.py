@@ -1,14 +1,17 @@
 """Which hosts serve a registry, and how they are trusted: insecure ranges for names, and `hosts.toml`."""
 
+import logging
 import ssl
 from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 import trio
 
 from engine.aggregates.values.image.reference import parse
 from engine.drivers.registry.hosts_file import read_hosts_file
-from engine.drivers.registry.policy import RegistryPolicy
+from engine.drivers.registry.policy import RegistryPolicy, tls_context
 from engine.lib.errors import DriverError
 from tests.support.parts.registry_client import (
     AHAB,
@@ -99,3 +102,43 @@ def test_an_invalid_file_is_named(tmp_path: Path, text: str) -> None:
     with_hosts_file(tmp_path, "_default", text)
     with pytest.raises(DriverError, match=r"invalid .*/_default/hosts.toml: "):
         read_hosts_file(str(tmp_path), "docker.io")
+
+
+async def test_a_mirror_below_a_path_gets_a_token_for_its_own_name_of_the_repository(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The proxy caches of Harbor and Google are set up in this way. A mirror that is skipped is logged."""
+
+    def handle(request: Any) -> None:
+        url = urlsplit(request.path)
+        if url.path == "/token":
+            is_right = parse_qs(url.query)["scope"] == ["repository:proxy/team/app:pull"]
+            answer(request, 200, b'{"token":"right"}' if is_right else b'{"token":"wrong"}')
+        elif request.headers.get("Authorization") == "Bearer right":
+            answer(request, 200, MANIFEST)
+        else:
+            answer(request, 401, WWW_Authenticate=f'Bearer realm="http://{mirror.address}/token",service="cache"')
+
+    caplog.set_level(logging.INFO)
+    with serving(handle) as mirror, serving(lambda request: answer(request, 404)) as origin:
+        text = f"""
+            server = "http://{origin.address}"
+            [host."http://127.0.0.1:1"]
+            [host."http://{mirror.address}/v2/proxy"]
+            override_path = true
+        """
+        async with impatient(with_hosts_file(tmp_path, origin.address, text)) as client:
+            assert (await client.manifest(parse(f"{origin.address}/team/app:1"), None)).body == MANIFEST
+    assert origin.seen == []
+    (skipped,) = (message for message in caplog.messages if message.startswith("skipped"))
+    assert skipped.startswith(f"skipped the mirror http://127.0.0.1:1 for {origin.address}/team/app: ")
+
+
+@pytest.mark.parametrize("names", [["ca.crt"], ["client.cert", "client.key"]])
+def test_the_error_for_a_bad_certificate_names_its_file(tmp_path: Path, names: list[str]) -> None:
+    (tmp_path / "registry.test").mkdir()
+    for name in names:
+        (tmp_path / "registry.test" / name).write_text("no certificate")
+    with pytest.raises(DriverError) as caught:
+        tls_context(RegistryPolicy(certs_dir=str(tmp_path)), "registry.test", verify=True, with_clients=True)
+    assert all(name in caught.value.message for name in names)
