@@ -5,6 +5,7 @@ import io
 import os
 import random
 import stat
+import struct
 import subprocess
 import tarfile
 from collections.abc import Callable
@@ -248,3 +249,16 @@ def test_endless_padding_after_an_archive_is_refused() -> None:
     chunks = iter([bytes(1 << 20)] * 300)
     with pytest.raises(TarError, match="follow the end of the archive"):
         TarReader(lambda: next(chunks, b"")).drain()
+
+
+def test_a_default_acl_does_not_change_the_modes_of_a_layers_files(tmp_path: Path) -> None:
+    """The one of `./` is ignored. With it, other users could not run the image's programs."""
+    only_owner = struct.pack("<I" + "HHi" * 3, 2, 0x01, 7, -1, 0x04, 0, -1, 0x20, 0, -1).decode(
+        errors="surrogateescape"
+    )
+    restricted = {**DIR, "pax_headers": {"SCHILY.xattr.system.posix_acl_default": only_owner}}
+    entries = ("./", restricted), ("bin/sh", {"mode": 0o755}), ("srv", restricted), ("srv/page", {"mode": 0o644})
+    unpack(archive(*((name, dict(more)) for name, more in entries)), tmp_path)
+    modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("bin", "bin/sh", "srv/page")]
+    assert modes == [0o755, 0o755, 0o644]
+    assert ["system.posix_acl_default" in os.listxattr(tmp_path / name) for name in (".", "srv")] == [False, True]

@@ -41,6 +41,8 @@ OPAQUE_MARKER = b".wh..wh..opq"
 
 _DIR_CACHE_MAX = 256
 _IMPLIED_MODE = 0o755
+_DEFAULT_ACL = b"system.posix_acl_default"
+_ACLS = (b"system.posix_acl_access", _DEFAULT_ACL)
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
 _NODES = {CHARACTER: stat.S_IFCHR, BLOCK_DEVICE: stat.S_IFBLK, FIFO: stat.S_IFIFO, SOCKET: stat.S_IFSOCK}
@@ -93,6 +95,8 @@ class Unpacker:
         """The times of directories in ns, as digits."""
         self._created: set[bytes] = set()
         """The paths that this archive created, if it is merged with existing files."""
+        self._has_default_acl = False
+        """Whether the archive has given a directory a default ACL, which masks the mode of each new file in it."""
         self._makers: dict[int, Callable[[Entry, int, bytes, TarReader], None]] = {
             REGULAR: self._regular,
             DIRECTORY: self._directory,
@@ -171,7 +175,7 @@ class Unpacker:
                     _write_all(fd, chunk)
             uid, gid = self._rules.owner or (entry.uid, entry.gid)
             os.fchown(fd, uid, gid)
-            if entry.mode & 0o7000:
+            if entry.mode & 0o7000 or self._has_default_acl:
                 os.fchmod(fd, entry.mode)  # set after the owner, because changing the owner clears these bits
             if entry.xattrs:
                 self._set_xattrs(entry, directory, base)
@@ -292,6 +296,9 @@ class Unpacker:
         """Apply the entry `./` to the root. A container's destination keeps its attributes, as in moby."""
         if not (self._rules.layer or self._rules.exact):
             return
+        if entry.xattrs and not self._rules.exact:
+            # moby ignores this entry. Its ACLs would restrict all files of the layer.
+            entry.xattrs = {name: value for name, value in entry.xattrs.items() if name not in _ACLS}
         self._finish(entry, self._root_fd, b".")
         self._directory_times[b""] = b"%d" % entry.mtime_ns
 
@@ -311,6 +318,7 @@ class Unpacker:
             # An image must not control the overlay (redirect, metacopy). moby's own archives never have these xattrs.
             if not is_data(name) if self._rules.exact else is_private(name):
                 continue
+            self._has_default_acl |= name == _DEFAULT_ACL
             try:
                 os.setxattr(base, name, value, follow_symlinks=False)
             except OSError as error:
