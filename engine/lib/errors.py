@@ -132,6 +132,9 @@ class LogDamaged(DriverError):  # noqa: N818 - it says what the log is
 _NOT_ALLOWED = "if the engine runs in a container or an LXC guest, that must be privileged or allow nesting"
 _NOT_BUILT_IN = "the kernel lacks a feature: load its module, or use the distribution's kernel"
 _HOST_REMEDIES = {
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free some space on that disk"),
+    errno.EMFILE: "raise the engine's limit on open files (LimitNOFILE in its unit)",
+    errno.ENFILE: "raise the sysctl fs.file-max",
     **dict.fromkeys((errno.EPERM, errno.EACCES, errno.EROFS), _NOT_ALLOWED),
     **dict.fromkeys(
         (errno.ENOSYS, errno.ENODEV, errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT), _NOT_BUILT_IN

@@ -32,3 +32,10 @@ def test_the_file_system_of_a_path_has_dockers_name(tmp_path: Path, path: str, k
 
 def test_an_unreadable_file_system_type_is_reported_as_unknown(tmp_path: Path) -> None:
     assert LinuxHost(tmp_path).file_system("/srv") == "<unknown>"
+
+
+def test_forwarding_counts_as_off_only_if_the_setting_was_read(tmp_path: Path) -> None:
+    assert LinuxHost(tmp_path).is_forwarding()
+    (tmp_path / "proc/sys/net/ipv4").mkdir(parents=True)
+    (tmp_path / "proc/sys/net/ipv4/ip_forward").write_text("0\n")
+    assert not LinuxHost(tmp_path).is_forwarding()

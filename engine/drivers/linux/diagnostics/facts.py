@@ -114,7 +114,8 @@ class LinuxHost:
         )
 
     def is_forwarding(self) -> bool:
-        return self._rootless or self._read("proc/sys/net/ipv4/ip_forward") == "1"
+        # A setting that cannot be read, as when the engine is out of descriptors, is no reason for a warning.
+        return self._rootless or self._read("proc/sys/net/ipv4/ip_forward") != "0"
 
     def free_descriptors(self) -> int:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
