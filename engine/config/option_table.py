@@ -109,6 +109,12 @@ def _refuse(
     )  # fmt: skip
 
 
+def _enables_no_extension(extensions: object) -> bool:
+    if not isinstance(extensions, dict):
+        return False
+    return all(key in ("disable", "configs") or not value for key, value in extensions.items())
+
+
 ABSENT_FEATURES = ("time-namespaces",)
 """Features of dockerd that this engine lacks. Names that dockerd does not know have no effect there either."""
 LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"}
@@ -307,6 +313,15 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cpu-rt-period", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
+    _accept(
+        "extensions",
+        Kind.ANY,
+        "the engine runs no extensions",
+        in_file_only=True,
+        only=_enables_no_extension,
+        accepted="`disable` and `configs`",
+        otherwise="it runs no extensions, so `enable` and `dirs` must be empty",
+    ),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
     _option(
         "nri-opts",

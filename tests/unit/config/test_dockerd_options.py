@@ -62,6 +62,7 @@ NVIDIA = '{"runtimes": {"nvidia": {"args": [], "path": "nvidia-container-runtime
         ((), '{"cdi-spec-dirs": [""], "tls": false, "hosts": ["tcp://127.0.0.1:2375", "fd://"]}'),
         ((), '{"experimental": true, "raw-logs": true, "nri-opts": {"enable": false}}'),
         ((), '{"runtimes": {"c": {"runtimeType": "io.containerd.runc.v2", "options": {"BinaryName": "/bin/crun"}}}}'),
+        ((), '{"extensions": {"enable": [], "disable": ["org.example.v1"], "configs": {"org.example.v1": {}}}}'),
         (("-H", "fd://", "--containerd=/run/containerd/containerd.sock"), ""),
         (("--host", "unix:///run/a.sock", "--host", "unix:///run/a.sock"), ""),
         (("--seccomp-profile=",), ""),
@@ -91,6 +92,7 @@ def test_each_option_without_effect_is_logged() -> None:
     [
         ('{"features": {"time-namespaces": true}}', "the option feature is not implemented by this engine: time-"),
         ('{"authorization-rules": [{"allow": ["*"]}]}', "a rule needs users"),
+        ('{"extensions": {"enable": ["org.example.v1"]}}', "the option extensions is not implemented"),
         ('{"cri-containerd": true}', "the option cri-containerd is not implemented"),
         ('{"bridge-accept-fwmark": "1/"}', "invalid bridge-accept-fwmark"),
         ('{"firewall-backend": "iptables"}', "the option firewall-backend is not implemented"),
