@@ -71,7 +71,9 @@ def json_stream(messages: AsyncIterator[object], content_type: str = JSON, *, li
     return raw_response(lines(), content_type)
 
 
-async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_ok: bool = False) -> Response:
+async def progress_stream(
+    produce: Callable[[Emit], Awaitable[None]], *, always_ok: bool = False, is_build: bool = False
+) -> Response:
     """Respond to pull, push, load and build with a stream of JSON messages.
 
     An exception before the first message is raised here and becomes a status code. A later one becomes Docker's last
@@ -80,6 +82,8 @@ async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_
     Args:
         produce: Does the work and emits the messages, in a task of the request.
         always_ok: Send an early exception as a line too, because clients of load read only the stream.
+        is_build: `errorDetail.code` is the exit code of a failed step, with which the CLI exits. In other streams it
+            is the HTTP status that the error would have had.
     """
     outgoing, incoming = trio.open_memory_channel[object](0)
     failures: list[Exception] = []
@@ -104,18 +108,19 @@ async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_
                 async for message in incoming:
                     yield message
         if failures:
-            yield error_line(failures[0])
+            yield _error_line(failures[0], is_build=is_build)
 
     # Some clients split the stream at CRLF. Source: moby daemon/internal/streamformatter.
     return json_stream(messages(), line_end=b"\r\n")
 
 
-def error_line(error: Exception) -> dict[str, object]:
+def _error_line(error: Exception, *, is_build: bool) -> dict[str, object]:
     """Return the message for an error in a JSON stream."""
-    message = status_and_message(error)[1]
+    code, message = status_and_message(error)
     if is_bug(error):
         bugs.report(error)
-    code = error.exit_code if isinstance(error, DriverError) else 0
+    if is_build:
+        code = error.exit_code if isinstance(error, DriverError) else 0
     detail: dict[str, object] = {"code": code} if code else {}
     return {"errorDetail": {**detail, "message": message}, "error": message}
 

@@ -372,8 +372,6 @@ def checked_name(name: str, *, existing: bool = False) -> str:
     if not existing:
         check_name_length("container", bare)
     if not RESTRICTED_NAME.fullmatch(bare):
-        raise Rejected(
-            Reason.INVALID,
-            f"Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed",
-        )
+        rule = "name must be at least 2 characters" if len(bare) < 2 else "only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+        raise Rejected(Reason.INVALID, f"invalid container name ({bare}): {rule}")
     return bare

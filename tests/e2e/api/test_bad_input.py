@@ -53,11 +53,18 @@ def test_create_without_a_configuration_returns_400(engine: Engine, body: object
     assert create(engine, body, **{"Content-Type": "application/json"})[0] == 400
 
 
+def test_a_restart_with_an_unknown_signal_is_a_bad_request(engine: Engine) -> None:
+    engine.cli("create", "--name", "web", "busybox", "true")
+    status, body = engine.request("POST", "/containers/web/restart?signal=NOSUCH")
+    assert (status, b"invalid signal: NOSUCH" in body) == (400, True)
+
+
 @pytest.mark.parametrize("name", ["-bad", "b@d", "a/b", "x"])
 def test_an_invalid_container_name_is_refused(engine: Engine, name: str) -> None:
     status, message = create(engine, {"Image": "busybox"}, name)
     assert status == 400
-    assert f"Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed" in message
+    rule = "name must be at least 2 characters" if name == "x" else "only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+    assert message == f"invalid container name ({name}): {rule}"
 
 
 def test_a_container_name_that_is_in_use_is_refused(engine: Engine) -> None:

@@ -110,7 +110,7 @@ def test_the_start_request_of_an_exec_decides_whether_output_is_framed(client: d
         assert client.api.exec_start(raw, tty=True) == output[0]
     failed = client.api.exec_create(container.id, ["nosuchcommand"])
     out, err = client.api.exec_start(failed, demux=True)
-    assert (b"executable file not found" in out, err) == (True, None), "told on standard output, as by dockerd"
+    assert (out, b"executable file not found" in err) == (None, True), "`docker exec ... >dump` must not save it"
 
 
 def test_the_runtime_name_runc_selects_the_built_in_runtime(client: docker.DockerClient) -> None:

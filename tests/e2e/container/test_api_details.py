@@ -60,7 +60,8 @@ def test_names_must_be_valid_and_unique(engine: Engine) -> None:
     for bad in ("a", "-a", "a/b", "a b", "/"):
         status, message = create(engine, bad)
         assert status == 400
-        assert message == f"Invalid container name ({bad}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+        rule = "name must be at least 2 characters" if len(bad) < 2 else "only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+        assert message == f"invalid container name ({bad.removeprefix('/')}): {rule}"
     conflict = (
         f'Conflict. The container name "/web" is already in use by container "{created["Id"]}". '
         "You have to remove (or rename) that container to be able to reuse that name."

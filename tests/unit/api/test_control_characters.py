@@ -63,7 +63,7 @@ async def test_a_progress_stream_escapes_all_but_the_output_of_programs() -> Non
     assert [json.loads(line) for line in body.splitlines()] == [
         {"status": SHOWN},
         {"stream": HOSTILE},
-        {"errorDetail": {"message": SHOWN}, "error": SHOWN},
+        {"errorDetail": {"code": 500, "message": SHOWN}, "error": SHOWN},
     ]
 
 

@@ -320,7 +320,7 @@ async def test_a_progress_stream_fails_with_a_status_before_its_first_message_an
         assert (status, headers["content-type"]) == (200, "application/json")
         assert lines == [
             {"status": "half"},
-            {"errorDetail": {"message": "connection lost"}, "error": "connection lost"},
+            {"errorDetail": {"code": 503, "message": "connection lost"}, "error": "connection lost"},
         ]
 
 

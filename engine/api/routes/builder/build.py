@@ -57,7 +57,7 @@ def blueprint(
         async def produce(emit: Emit) -> None:
             await builds.build_archive(archive_build, request.body, emit, cause)
 
-        return await progress_stream(produce)
+        return await progress_stream(produce, is_build=True)
 
     @routes.post("/build/cancel")
     async def cancel() -> Response:

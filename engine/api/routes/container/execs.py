@@ -18,7 +18,7 @@ from engine.lib.clock import Clock
 from engine.lib.printable import printable_lines
 from engine.operations.container.execs import AlreadyStarted, ExecOperations
 
-STDOUT = 1
+STDERR = 2
 CONSOLE_SIZE_SINCE = (1, 42)
 
 
@@ -125,9 +125,9 @@ def _console_size(body: ExecBody | StartBody) -> tuple[int, int]:
 
 
 async def _send_error(client: Hijacked, message: str, *, multiplexed: bool) -> None:
-    """Report a failed start as output, because the status line has been sent."""
+    """Report a failed start on stderr, because the status line has been sent."""
     line = printable_lines(message).encode() + b"\r\n"
-    await client.send_all(frame(STDOUT, line) if multiplexed else line)
+    await client.send_all(frame(STDERR, line) if multiplexed else line)
 
 
 def _inspection(execs: ExecOperations, state: ExecState, now_ns: int) -> dict[str, object]:

@@ -72,9 +72,12 @@ def blueprint(
     async def restart(name: str) -> Response:
         state = containers.find(name)
         query = Query.of(request)
+        if signal := query.text("signal"):
+            with prefixed(f"Cannot restart container {state.name}: "):
+                parse_signal(signal)
         try:
             await containers.restart(state, _stop_options(query), cause_of(request))
-        except Rejected as error:  # moby reports every refusal as an error of the server (daemon/restart.go)
+        except Rejected as error:  # moby reports every other refusal as an error of the server (daemon/restart.go)
             raise Rejected(Reason.SYSTEM, f"Cannot restart container {state.name}: {error.message}") from error
         return empty(204)
 

@@ -151,7 +151,7 @@ async def test_a_missing_image_is_refused_in_the_stream(tmp_path: Path, name: st
     async with running_engine(tmp_path) as engine:
         await load(engine, image_of(TOP), f"{REPOSITORY}:latest")
         lines = await push(engine, name, tag)
-        assert lines[-1] == {"error": refusal, "errorDetail": {"message": refusal}}
+        assert lines[-1] == {"error": refusal, "errorDetail": {"code": 404 if tag else 400, "message": refusal}}
         failed = history(engine, "transfer")[-1].event
         assert isinstance(failed, TransferFailed)
         assert failed.error == refusal
