@@ -54,8 +54,8 @@ def test_create_without_a_configuration_returns_400(engine: Engine, body: object
 
 
 def test_a_restart_with_an_unknown_signal_is_a_bad_request(engine: Engine) -> None:
-    engine.cli("create", "--name", "web", "busybox", "true")
-    status, body = engine.request("POST", "/containers/web/restart?signal=NOSUCH")
+    engine.cli("create", "--name", "ok-web", "busybox", "true")
+    status, body = engine.request("POST", "/containers/ok-web/restart?signal=NOSUCH")
     assert (status, b"invalid signal: NOSUCH" in body) == (400, True)
 
 
