@@ -344,3 +344,16 @@ def test_a_copy_before_the_first_start_creates_the_source_of_a_bind(engine: Engi
 def test_an_anonymous_volume_can_be_read_only(engine: Engine) -> None:
     done = engine.cli("run", "--rm", "--mount=type=volume,target=/m,readonly", "busybox", "touch", "/m/f", check=False)
     assert "Read-only file system" in done.stderr
+
+
+def test_a_copy_gets_the_containers_user_also_without_a_passwd_file(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("run", "--name", "stripped", "busybox", "rm", "/etc/passwd", "/etc/group")
+    image = engine.out("commit", "stripped")
+    (tmp_path / "note").write_text("")
+    numbered, named = (
+        engine.out("create", "--user", user, image, "stat", "-c", "%u:%g", "/note") for user in ("65534", "nobody")
+    )
+    engine.cli("cp", "--archive", str(tmp_path / "note"), f"{numbered}:/")
+    assert engine.out("start", "--attach", numbered) == "65534:0"
+    refused = engine.cli("cp", "--archive", str(tmp_path / "note"), f"{named}:/", check=False)
+    assert "unable to find user nobody" in refused.stderr
