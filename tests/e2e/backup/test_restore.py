@@ -251,6 +251,18 @@ def test_a_container_gets_its_data_although_a_link_of_the_old_host_is_a_folder_h
         assert server.run("docker exec shop-app-1 cat /data/rows") == "row\n"
 
 
+def test_each_kind_of_bind_follows_its_folder(tmp_path: Path) -> None:
+    bound = {"driver_opts": {"type": "none", "o": "bind", "device": f"{tmp_path}/pool/c"}}
+    mounts = ["../pool/a/:/a", {"type": "bind", "source": "../pool/b", "target": "/b"}, "bound:/c"]
+    with running_server(tmp_path) as server:
+        server.run("restic init; mkdir -p pool/{a,b,c}; for name in a b c; do echo $name > pool/$name/rows; done")
+        server.deploy("shop", {"app": service(volumes=mounts)}, volumes={"bound": bound})
+        server.run("cd shop; docker backup; docker compose down -v; cd ..; rm -r shop pool")
+        server.run(" ".join([START, *(f"--folder $PWD/pool/{name}=$PWD/disk/{name}" for name in "abc")]))
+        assert server.run("docker exec shop-app-1 cat /a/rows /b/rows /c/rows").split() == ["a", "b", "c"]
+        assert not (tmp_path / "pool").exists()
+
+
 def test_a_restored_project_waits_for_its_start_through_a_prune_and_a_boot(tmp_path: Path) -> None:
     app = service(restart="always", volumes=["/uploads"], configs=["inline"])
     with running_server(tmp_path) as server:

@@ -252,7 +252,8 @@ class RestoreRun:
             for line in _result(restore, errors, should_start=should_start):
                 say(line)
         self._print_failures("is not restored")
-        return FAILED if self._failures or errors or any(restore.problems for restore in restores.values()) else 0
+        is_undone = (found.problems or (should_start and found.index.version == 2) for found in restores.values())
+        return FAILED if self._failures or errors or any(is_undone) else 0
 
     def _print_failures(self, verdict: str) -> None:
         for project, failure in sorted(self._failures.items()):

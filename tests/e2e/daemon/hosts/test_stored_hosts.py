@@ -73,6 +73,17 @@ def test_a_stored_project_gets_what_the_timer_needs_from_the_advice(host: Host) 
     assert "an earlier version" not in host.run("docker upgrade --all --dry-run")
 
 
+def test_a_stored_project_comes_back_from_a_new_backup_with_its_settings(host: Host) -> None:
+    before = wiki_of(host)
+    host.run("restic init; docker backup; docker compose down -v; find /srv/wiki -mindepth 1 -delete")
+    host.run("docker backup restore --yes --start wiki")
+    check_wiki(host, "wiki:2", ALL_ROWS)
+    after = wiki_of(host)
+    assert after["Config"] == before["Config"] | {"Hostname": after["Id"][:12]}
+    assert after["HostConfig"] == before["HostConfig"]
+    assert "an earlier version has created it" in host.run("docker upgrade --all --dry-run")
+
+
 def test_a_stored_removal_can_be_undone_and_a_stored_swarm_runs_a_task(host: Host) -> None:
     engine = host.engine
     host.run("docker undo drafts; docker undo draft")
@@ -87,6 +98,7 @@ def test_a_stored_removal_can_be_undone_and_a_stored_swarm_runs_a_task(host: Hos
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_stored_backup_of_a_host_is_restored(release: str) -> None:
     with running_host(FOLDER / f"{release}.backup.tar.xz") as host:
+        assert "cannot create its containers" in host.run("docker backup restore --all --start --yes", 1)
         host.run("docker backup restore --all --yes; cd /srv/wiki && docker compose up -d --pull never --no-build")
         check_wiki(host, "wiki:2", ALL_ROWS)
 
